@@ -175,6 +175,11 @@ runbooks: build
 networks: build
     benches/system/networks/run.py --short {{ programs }}
 
+# Cut the power and damage a disk, on ext4, XFS and Btrfs. Needs root, FUSE and loop devices
+[group('slow')]
+disks *arguments: build
+    target/tools/bin/python benches/system/disks/run.py {{ arguments }} {{ programs }}
+
 # Compile the broker alone, the micro-benchmarks, the cores without I/O, a downstream crate, and the peers' driver
 [group('slow')]
 other-builds:

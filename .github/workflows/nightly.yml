@@ -24,6 +24,8 @@ jobs:
             recipes: fuzz
           - name: aging
             recipes: aging 100
+          - name: disks
+            recipes: disks --seed ${{ github.run_number }}
           - name: kafka-transactions
             recipes: kafka-transactions
           - name: deployment

@@ -122,8 +122,8 @@ fn unavailable_fault_is_skipped_and_reported() {
 /// With this seed the first round has a fault, so each fault is injected at least once.
 #[test]
 fn privileged_faults_run_where_permitted() {
-    // The runs mostly wait, so running them in parallel takes a third of the time.
-    let runs = ["power", "full", "sync"].map(|fault| {
+    // The runs mostly wait, so running them in parallel takes half the time.
+    let runs = ["full", "sync"].map(|fault| {
         let mut command = lab_command();
         command.args(["torture", "-o", "json", "--seed", "2", "--seconds", "1", "--faults", fault]);
         (fault, command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap())

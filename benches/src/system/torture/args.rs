@@ -34,11 +34,10 @@ Faults:
   pause                     SIGSTOP to a broker, and SIGCONT later
   partition, one-way        a network partition, in both directions or in one
   network                   delay, loss, duplication, reordering
-  power                     power loss on one broker or on all, using copies of their disk images
   full                      the disk of the leader, or of all brokers, is full for a while
   sync                      an fsync of a broker fails
 
-`power` and `full` need root and loop devices. `sync` needs strace and ptrace permission. A fault that is not \
+`full` needs root and loop devices. `sync` needs strace and ptrace permission. A fault that is not \
 available on this machine is skipped, and listed in the report. If none of the given faults is available, the \
 command exits with code 2.
 

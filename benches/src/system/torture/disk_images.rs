@@ -1,14 +1,4 @@
-//! Disks that can lose power or fill up. Each broker gets its own file system in an image file.
-//!
-//! ```text
-//!   broker ─► mounted ext4 ─► loop device ─► image-N, a file          synced data is in the file; data that is only
-//!                                              │  copy                in the page cache of the mounted ext4 is not
-//!                                              ▼
-//!                                             next image-N ─► mounted in its place
-//! ```
-//!
-//! The broker is paused while its image is copied, and the copy is retaken if the kernel wrote to the image in the
-//! meantime. The copy is thus the disk's content at one instant, without any writes that had not reached it.
+//! Disks that can fill up. Each broker gets its own file system in an image file.
 //!
 //! To fill a disk, a filler file next to the broker's data takes all remaining space.
 
@@ -16,7 +6,6 @@ use std::{
     io,
     path::{Path, PathBuf},
     process::Stdio,
-    time::SystemTime,
 };
 
 use rustix::{
@@ -30,8 +19,6 @@ use tokio::process::Command;
 
 /// Size of an image in bytes. The file is sparse.
 const IMAGE_BYTES: u64 = 8 << 30;
-/// Maximum number of attempts to copy an image. The kernel writes to it only every few seconds.
-const COPY_ATTEMPTS_MAX: usize = 20;
 
 /// Name of the file that takes up all free space to simulate a full disk.
 const FILLER: &str = "filling";
@@ -42,16 +29,13 @@ const ALLOCATION_BYTES: std::ops::RangeInclusive<u64> = 4096..=1 << 30;
 #[derive(Debug)]
 struct BrokerDisk {
     broker: BrokerId,
-    image_path: PathBuf,
     mount: PathBuf,
-    is_mounted: bool,
 }
 
 /// The disks of all brokers. They are unmounted on drop.
 #[derive(Debug)]
 pub(super) struct BrokerDisks {
     disks: Vec<BrokerDisk>,
-    power_cut_count: u64,
 }
 
 impl BrokerDisks {
@@ -60,47 +44,26 @@ impl BrokerDisks {
     /// # Errors
     /// Fails if an image cannot be created or mounted, which needs root and loop devices.
     pub(super) async fn create_and_mount(cluster: &mut LocalCluster) -> Result<Self, CliError> {
-        let mut disks = Self { disks: Vec::new(), power_cut_count: 0 };
+        let mut disks = Self { disks: Vec::new() };
         for broker in cluster.broker_ids() {
             let path_of = |name: &str| cluster.dir().join(format!("{name}-{broker}"));
-            let disk = BrokerDisk {
-                broker,
-                image_path: path_of("image"),
-                mount: path_of("disk"),
-                is_mounted: false,
-            };
-            let file = std::fs::File::create(&disk.image_path).and_then(|file| file.set_len(IMAGE_BYTES));
+            let image = path_of("image");
+            let mount = path_of("disk");
+            let file = std::fs::File::create(&image).and_then(|file| file.set_len(IMAGE_BYTES));
             file.map_err(wrap_action_error("create a disk image"))?;
-            std::fs::create_dir(&disk.mount).map_err(wrap_action_error("create a directory"))?;
+            std::fs::create_dir(&mount).map_err(wrap_action_error("create a directory"))?;
 
             let format = ["-q", "-F", "-E", "lazy_itable_init=0,lazy_journal_init=0"];
-            run_program("mkfs.ext4", format.map(Path::new).into_iter().chain([&*disk.image_path])).await?;
-            disks.disks.push(disk);
-            let disk = disks.disks.last_mut().expect("it was just added");
-            disk.mount().await?;
-            let before = cluster.data_dir(broker);
-            let data = disk.mount.join("data");
-            run_program("cp", [Path::new("-a"), &before, &data]).await?;
+            run_program("mkfs.ext4", format.map(Path::new).into_iter().chain([&*image])).await?;
+            run_program("mount", [Path::new("-o"), Path::new("loop"), &image, &mount]).await?;
+            let data = mount.join("data");
+            disks.disks.push(BrokerDisk { broker, mount });
 
-            // The initial data was durable in its original location, so it must be durable here too.
-            run_program("sync", [Path::new("-f"), &data]).await?;
+            let before = cluster.data_dir(broker);
+            run_program("cp", [Path::new("-a"), &before, &data]).await?;
             cluster.set_config_override(broker, "data", data.to_string_lossy());
         }
         Ok(disks)
-    }
-
-    /// Copies the images of paused brokers, which gives the state after a power loss. The brokers restart from the
-    /// copies after they are killed and [`BrokerDisks::restore_images`] is called.
-    pub(super) async fn copy_images(&mut self, brokers: &[BrokerId]) -> Result<Vec<PathBuf>, CliError> {
-        let mut copies = Vec::new();
-        for disk in self.disks.iter().filter(|disk| brokers.contains(&disk.broker)) {
-            self.power_cut_count += 1;
-            let copy =
-                disk.image_path.with_file_name(format!("image-{}-{}", disk.broker, self.power_cut_count));
-            disk.copy_image(&copy).await?;
-            copies.push(copy);
-        }
-        Ok(copies)
     }
 
     /// Fills the disks of these brokers.
@@ -121,38 +84,9 @@ impl BrokerDisks {
     pub(super) fn remove_filler_files(&self) -> Result<(), CliError> {
         self.disks.iter().try_for_each(BrokerDisk::remove_filler_file)
     }
-
-    /// Replaces the disks of stopped brokers with the copies.
-    pub(super) async fn restore_images(
-        &mut self,
-        brokers: &[BrokerId],
-        copies: Vec<PathBuf>,
-    ) -> Result<(), CliError> {
-        let disks = self.disks.iter_mut().filter(|disk| brokers.contains(&disk.broker));
-        for (disk, copy) in disks.zip(copies) {
-            disk.unmount().await?;
-            std::fs::rename(copy, &disk.image_path).map_err(wrap_action_error("replace a disk image"))?;
-            disk.mount().await?;
-            // A power loss can bring back a filler file that was just removed.
-            disk.remove_filler_file()?;
-        }
-        Ok(())
-    }
 }
 
 impl BrokerDisk {
-    async fn mount(&mut self) -> Result<(), CliError> {
-        run_program("mount", [Path::new("-o"), Path::new("loop"), &self.image_path, &self.mount]).await?;
-        self.is_mounted = true;
-        Ok(())
-    }
-
-    async fn unmount(&mut self) -> Result<(), CliError> {
-        run_program("umount", [&*self.mount]).await?;
-        self.is_mounted = false;
-        Ok(())
-    }
-
     fn remove_filler_file(&self) -> Result<(), CliError> {
         match std::fs::remove_file(self.mount.join(FILLER)) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => {
@@ -161,31 +95,11 @@ impl BrokerDisk {
             Ok(()) | Err(_) => Ok(()),
         }
     }
-
-    async fn copy_image(&self, to: &Path) -> Result<(), CliError> {
-        for _ in 0..COPY_ATTEMPTS_MAX {
-            let before = self.modified_at()?;
-            run_program("cp", [Path::new("--sparse=always"), &self.image_path, to]).await?;
-            if self.modified_at()? == before {
-                return Ok(());
-            }
-        }
-
-        let text =
-            format!("the kernel wrote to {} during every attempt to copy it", self.image_path.display());
-        Err(CliExitCode::Error.with_message(text))
-    }
-
-    /// Returns the image's modification time.
-    fn modified_at(&self) -> Result<SystemTime, CliError> {
-        let changed = std::fs::metadata(&self.image_path).and_then(|file| file.modified());
-        changed.map_err(wrap_action_error("read the metadata of a disk image"))
-    }
 }
 
 impl Drop for BrokerDisks {
     fn drop(&mut self) {
-        for disk in self.disks.iter().filter(|disk| disk.is_mounted) {
+        for disk in &self.disks {
             // Unmount lazily, because a broker that is about to exit may still use the disk.
             let unmounted = std::process::Command::new("umount").arg("-l").arg(&disk.mount).status();
             if !unmounted.is_ok_and(|status| status.success()) {

@@ -36,8 +36,6 @@ pub(super) enum Fault {
     OneWay,
     /// The network delays, drops, duplicates and reorders datagrams.
     Network,
-    /// Power loss: one broker, or all, restart from what was on disk at one instant. Needs root.
-    Power,
     /// The disk of one broker, or of all, is full for a while. No broker may exit, and writes resume afterwards. Needs
     /// root.
     Full,
@@ -63,11 +61,6 @@ impl Fault {
         Self::Network,
     ];
 
-    /// Returns whether the fault requires each broker to have its own disk image.
-    pub(super) fn needs_disk_images(self) -> bool {
-        matches!(self, Self::Power | Self::Full)
-    }
-
     /// Parses one item of `--faults`: the name of a fault, or `all`.
     pub(super) fn parse(name: &str) -> Result<FaultSelection, String> {
         if name == "all" {
@@ -83,7 +76,7 @@ impl Fault {
     /// Returns the reason why this fault is unavailable on this machine, if it is.
     pub(super) fn unavailable_reason(self) -> Option<String> {
         match self {
-            Self::Power | Self::Full => disk_images_unavailable_reason(),
+            Self::Full => disk_images_unavailable_reason(),
             Self::Sync => tool_unavailable_reason("strace", "-V").or_else(ptrace_unavailable_reason),
             _ => None,
         }

@@ -12,7 +12,7 @@
 //! | `args.rs`, `fault_kinds.rs` | the flags; the kinds of faults |
 //! | `nemesis.rs` | the nemesis, which injects one fault at a time |
 //! | `cluster.rs` | the cluster under test |
-//! | `disk_images.rs` | disks that can lose power or fill up |
+//! | `disk_images.rs` | disks that can fill up |
 //! | `writer_workload.rs`, `record_generator.rs` | the writers, and the records that they write |
 //! | `reader_workload.rs` | readers of the log and of its end offset |
 //! | `kv_workload.rs` | clients that write, read and watch keys |

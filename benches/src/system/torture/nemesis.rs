@@ -21,14 +21,13 @@ use sequor_cli_common::exit_codes::{CliError, CliExitCode, wrap_action_error};
 use sequor_client::protocol::BrokerId;
 use tokio::{process::Command, time::sleep};
 
-use super::{cluster::ChaosCluster, disk_images::BrokerDisks, fault_kinds::Fault};
+use super::{cluster::ChaosCluster, fault_kinds::Fault};
 
 /// Range of the duration of a fault-free round, in milliseconds. The following ranges are the durations of faults.
 const QUIET_MS: std::ops::Range<u64> = 100..1_500;
 const DOWNTIME_MS: std::ops::Range<u64> = 0..400;
 const PAUSE_MS: std::ops::Range<u64> = 50..3_000;
 const NETWORK_MS: std::ops::Range<u64> = 300..3_000;
-const POWER_FREEZE_MS: std::ops::Range<u64> = 0..300;
 const FULL_MS: std::ops::Range<u64> = 0..3_000;
 /// How long the disk-full fault waits without any acknowledgement before it gives up. A broker notices a full disk only
 /// once it has filled its segment, which takes long on a slow machine.
@@ -94,7 +93,6 @@ impl Nemesis {
                 chaos.record_fault(format!("the network is degraded for {time:?}: {bad:?}"));
                 sleep(time).await;
             }
-            Fault::Power => simulate_power_loss(chaos).await?,
             Fault::Full => {
                 if !fill_disks(chaos).await? {
                     chaos.record_fault("too little was written for a broker to notice the full disk");
@@ -215,46 +213,6 @@ fn random_degraded_conditions(chaos: &mut ChaosCluster) -> LinkConditions {
         reorder_delay: Duration::from_micros(rng.random_range(100..20_000)),
         cut: false,
     }
-}
-
-/// Simulates a power loss on one broker or on all. Each restarts from what was on its disk at that instant.
-async fn simulate_power_loss(chaos: &mut ChaosCluster) -> Result<(), CliError> {
-    let all = chaos.shuffled_brokers();
-    let brokers = if chaos.rng.random_ratio(1, 2) { all } else { all[..1].to_vec() };
-    chaos.record_fault(format!("power cut of {}", format_broker_list(&brokers)));
-    for broker in &brokers {
-        chaos.cluster.signal(*broker, Signal::STOP)?;
-    }
-
-    let time = chaos.random_duration(POWER_FREEZE_MS);
-    let images = copy_disks(chaos, &brokers, time).await?;
-    chaos.cluster.kill_brokers(&brokers)?;
-    if let Some(disks) = &mut chaos.disks {
-        disks.restore_images(&brokers, images).await?;
-    }
-    for broker in brokers {
-        chaos.cluster.start_broker(broker)?;
-    }
-    Ok(())
-}
-
-async fn copy_disks(
-    chaos: &mut ChaosCluster,
-    brokers: &[BrokerId],
-    freeze: Duration,
-) -> Result<Vec<std::path::PathBuf>, CliError> {
-    sleep(freeze).await;
-    match &mut chaos.disks {
-        Some(disks) => BrokerDisks::copy_images(disks, &sorted_by_id(brokers)).await,
-        None => Ok(Vec::new()),
-    }
-}
-
-/// Sorts brokers by ID, which is the order of their disks.
-fn sorted_by_id(brokers: &[BrokerId]) -> Vec<BrokerId> {
-    let mut brokers = brokers.to_vec();
-    brokers.sort_unstable();
-    brokers
 }
 
 /// Fills the disk of the leader, or of all brokers, and keeps it full until a while after a broker reports a full disk.

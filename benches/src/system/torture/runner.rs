@@ -91,7 +91,7 @@ impl ChaosTest {
             cluster.set_config_override(id, "segment_bytes", SEGMENT_BYTES.to_string());
         }
 
-        let disks = if faults.iter().any(|fault| fault.needs_disk_images()) {
+        let disks = if faults.contains(&Fault::Full) {
             Some(BrokerDisks::create_and_mount(&mut cluster).await?)
         } else {
             None
