@@ -68,6 +68,7 @@ mod simulation;
 mod slow_links;
 mod snapshot_transfer;
 mod staged_lag;
+mod staged_sequences;
 mod staged_storage;
 mod staged_transactions;
 mod state_machine;

@@ -7,7 +7,7 @@ use sequor_broker::testing::Cluster;
 use sequor_client::{
     AppendError, AppendOnceError, Client, Compare, ElectionError, NotAppliedError, Offset, Op,
     OpenTransaction, Producer, Record, Rejection, TopicRetention, Transaction, TransactionError,
-    protocol::{FenceScope, Sequence, limits::TRANSACTION_TIMEOUT_MS_MAX},
+    protocol::{FenceScope, Sequence, SequenceOutcome, limits::TRANSACTION_TIMEOUT_MS_MAX},
 };
 use sequor_sim::simulate;
 use tempfile::TempDir;
@@ -299,6 +299,28 @@ fn abort_leaves_the_sequence_numbers_of_other_writes_written() {
     });
 }
 
+#[test]
+fn resent_record_has_an_unknown_outcome_if_the_brokers_have_not_recorded_its_abort() {
+    simulate(12, 1, async |cluster| {
+        let client = cluster.client().await.unwrap();
+        let producer = open_producer(&client).await;
+        let mut transaction = producer.begin().await.unwrap();
+        for _ in 0..257 {
+            transaction.append(Record::new("staged")).await.unwrap();
+            transaction.flush().await.unwrap();
+            append(&producer, "plain").await;
+        }
+        transaction.abort().await.unwrap();
+
+        let resending = client.producer("p").from_sequence(Sequence(512)).open().await.unwrap();
+        let error = resending.append(Record::new("staged")).await.unwrap_err();
+        assert!(
+            matches!(error, AppendError::Unknown { last: Some(Rejection::SequenceInDoubt { .. }), .. }),
+            "{error:?}"
+        );
+    });
+}
+
 #[tokio::test]
 async fn restore_keeps_committed_transactions_and_fails_open_ones() {
     let cluster = Cluster::start(1).await.unwrap();
@@ -313,6 +335,10 @@ async fn restore_keeps_committed_transactions_and_fails_open_ones() {
     let client = Client::connect(&cluster.client_config()).await.unwrap();
     let listed = client.transactions().list().await.unwrap();
     assert_eq!(Vec::from_iter(listed.iter().map(|it| it.failure)), [Some(TransactionError::Restored)]);
+    let id = producer.initial_state().id;
+    let resolve = |number| client.producers().resolve(id, producer.epoch(), Sequence(number), false);
+    assert!(matches!(resolve(1).await, Ok(SequenceOutcome::Committed { .. })));
+    assert_eq!(resolve(3).await.unwrap(), SequenceOutcome::Aborted);
     stage(&open_producer(&client).await, &["after"]).await.commit().await.unwrap();
     assert_eq!(read_values(&client).await, ["committed", "too", "after"]);
 }

@@ -147,6 +147,7 @@ fn producer_info(instance: [u8; 16]) -> ProducerInfo {
         batches: Vec::new(),
         aborted: Vec::new(),
         aborted_count: 0,
+        in_doubt: None,
         retired: false,
         note: String::new(),
     }

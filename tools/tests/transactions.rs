@@ -7,7 +7,9 @@ use std::{
 };
 
 use rustix::process::Signal;
-use sequor_client::{Client, Config, Op, StagedAction, Transaction, TransactionOwner};
+use sequor_client::{
+    Client, Config, Offset, Op, Record, StagedAction, Transaction, TransactionOwner, protocol::TrimRequest,
+};
 use serde_json::{Value, json};
 
 use crate::{
@@ -198,4 +200,58 @@ async fn list_shows_keys_as_owners_and_expired_transactions() {
     assert_eq!(list(&cluster)[0]["owner"], "key a\x1bb");
     let table = String::from_utf8(cluster.run_ok(&["transaction", "list"])).unwrap();
     assert!(table.contains("shop orders") && table.contains("key a") && !table.contains('\x1b'), "{table}");
+}
+
+#[test]
+async fn producer_commands_report_no_staged_record_as_written() {
+    let cluster = Cluster::start_single();
+    let client = Client::connect(&Config::load(cluster.path("made/context.toml")).unwrap()).await.unwrap();
+    let producer = client.producer("p").open().await.unwrap();
+    let mut transaction = producer.begin().await.unwrap();
+    transaction.append(Record::new("a")).await.unwrap();
+    transaction.flush().await.unwrap();
+
+    let run = |command: &str| cluster.run_with_input(&Vec::from_iter(command.split(' ')), b"");
+    let assert_reported_as = |outcome: &str| {
+        assert!(run("producer resolve p 0").1.starts_with(outcome));
+        let shown = run("producer show p").1;
+        assert!(shown.contains(outcome) && !shown.contains("written"), "{shown}");
+        let shown: Value = serde_json::from_str(&run("producer show p -o json").1).unwrap();
+        assert_eq!(
+            (&shown["batches"][0]["outcome"], &shown["batches"][0]["offset"]),
+            (&json!(outcome), &Value::Null)
+        );
+    };
+    assert_reported_as("staged");
+
+    let (code, _, error) = run("producer resolve p 0 --abort --yes");
+    assert_eq!(code, 3, "{error}");
+    let advice = error.split('`').nth(1).unwrap();
+    assert_eq!(run(advice.strip_prefix("sequor ").unwrap()).0, 0);
+    assert_reported_as("aborted");
+}
+
+#[test]
+async fn append_of_missing_lines_takes_no_staged_record_for_a_trimmed_one() {
+    let cluster = Cluster::start_single();
+    let client = Client::connect(&Config::load(cluster.path("made/context.toml")).unwrap()).await.unwrap();
+    let append_missing = |name| cluster.run_with_input(&["append", "--producer", name, "--missing"], b"a\n");
+    let producer = client.producer("p").open().await.unwrap();
+    let mut transaction = producer.begin().await.unwrap();
+    transaction.append(Record::new("a")).await.unwrap();
+    transaction.flush().await.unwrap();
+    let (code, _, error) = append_missing("p");
+    assert_eq!((code, read_log(&cluster)), (0, b"a\n".to_vec()), "{error}");
+
+    // These are more aborted ranges than the brokers list.
+    let producer = client.producer("q").open().await.unwrap();
+    for _ in 0..257 {
+        let mut transaction = producer.begin().await.unwrap();
+        transaction.append(Record::new("a")).await.unwrap();
+        transaction.flush().await.unwrap();
+        transaction.abort().await.unwrap();
+    }
+    client.call(TrimRequest { before: Offset(1), reclaim_now: false }).await.unwrap();
+    let (code, _, error) = append_missing("q");
+    assert!(code == 3 && error.contains("which were aborted"), "{error}");
 }

@@ -420,6 +420,16 @@ pub enum Rejection {
         /// The maximum timeout in milliseconds.
         max: u64,
     },
+    /// A sequence number of the request is used, but is [staged](crate::SequenceOutcome::Staged) or has an
+    /// [unknown](crate::SequenceOutcome::Unknown) outcome. This attempt has written nothing.
+    #[error(
+        "sequence number {first} is already used, possibly by a transaction that has not committed: its record may be \
+         missing from the log"
+    )]
+    SequenceInDoubt {
+        /// The first such sequence number.
+        first: Sequence,
+    },
     /// A rejection that only a newer protocol version knows. This variant must stay last, because the others are
     /// numbered by their position.
     #[error("{text}")]
@@ -455,6 +465,7 @@ impl Rejection {
             | Self::Fenced { .. }
             | Self::SequenceGap { .. }
             | Self::SequenceReused { .. }
+            | Self::SequenceInDoubt { .. }
             | Self::AlreadyCommitted { .. }
             | Self::PartlyCommitted { .. }
             | Self::Aborted { .. }

@@ -142,12 +142,9 @@ impl Producer {
 
         match (resolved, self.in_flight_window[at].pending_failure.take()) {
             (SequenceOutcome::Aborted, Some(reason)) => self.finish_batch_as_failed(at, reason, output),
-            // The sequence numbers are committed, by this batch or by a newer writer. Only the digest can tell, so
+            // The sequence numbers are used, by this batch or by a newer writer. Only the digest can tell, so
             // resend the batch and let the broker compare it.
-            (
-                SequenceOutcome::Committed { .. } | SequenceOutcome::Aborted | SequenceOutcome::Unwritten,
-                _,
-            ) => {
+            _ => {
                 self.in_flight_window[at].abort_at = MonotonicInstant::NEVER;
                 self.in_flight_window[at].attempts.reset_backoff();
             }

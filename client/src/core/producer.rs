@@ -422,6 +422,14 @@ impl Producer {
             // batch is left to time out.
             Rejection::PartlyCommitted { up_to } => _ = self.split_batch(at, &[up_to], output),
             Rejection::AlreadyCommitted { .. } => self.on_already_committed(at, output),
+            Rejection::SequenceInDoubt { .. } => {
+                if !self.split_batch(at, &[self.next_sequence_at_open], output) {
+                    if self.sequence_mode == SequenceMode::External {
+                        self.mark_broken_from_batch(at);
+                    }
+                    self.finish_batch_as_unknown(at, output);
+                }
+            }
             // The gap closes when the previous batch is resent, or that batch fails. So back off and retry.
             Rejection::SequenceGap { .. } | Rejection::DeadlinePassed { .. } => {
                 attempts.back_off(now, backoff(attempts.backoff_count()));

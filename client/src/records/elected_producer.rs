@@ -319,5 +319,9 @@ impl AppendError {
 }
 
 fn check_no_aborted_sequences(producer: &ProducerInfo) -> Result<(), ElectionError> {
-    if producer.aborted_count == 0 { Ok(()) } else { Err(ElectionError::Aborted(producer.name.clone())) }
+    if producer.aborted_count == 0 && producer.in_doubt.is_none() {
+        Ok(())
+    } else {
+        Err(ElectionError::Aborted(producer.name.clone()))
+    }
 }

@@ -51,7 +51,7 @@ impl Producers<'_> {
 
     /// Looks up the outcome of a producer's sequence number. If it is unwritten and `abort` is set, this aborts it and
     /// all earlier unwritten sequence numbers, so that they can never be written. Aborting requires the producer's
-    /// current epoch.
+    /// current epoch, and does not change a sequence number that is [staged](SequenceOutcome::Staged).
     ///
     /// # Errors
     ///

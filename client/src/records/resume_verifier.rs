@@ -86,10 +86,10 @@ impl BatchMismatch {
     }
 }
 
-/// Returns sequence numbers of a producer that have no records: aborted ones, or those of transactions after its last
-/// batch. A writer that counts its input by sequence numbers would skip these positions.
+/// Returns sequence numbers of a producer that may have no records: aborted, staged or unknown ones, or those of
+/// transactions after its last batch. A writer that counts its input by sequence numbers would skip these positions.
 fn sequences_without_records(producer: &ProducerInfo) -> Option<Range<Sequence>> {
-    if let Some(&(first, end)) = producer.aborted.first() {
+    if let Some(&(first, end)) = producer.aborted.first().or(producer.in_doubt.as_ref()) {
         return Some(first..end);
     }
     let batches_end =
@@ -119,6 +119,7 @@ mod tests {
     /// Returns the metadata of a batch of these records that starts at the sequence number `first`.
     fn batch_metadata(first: u64, records: &[Record]) -> BatchMetadata {
         BatchMetadata {
+            outcome: crate::SequenceOutcome::Committed { offset: None, epoch: None },
             first: Sequence(first),
             count: u32::try_from(records.len()).unwrap(),
             offset: Offset(1000 + first),

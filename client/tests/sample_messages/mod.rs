@@ -373,9 +373,11 @@ fn producer() -> ProducerInfo {
             offset: Offset(900),
             epoch: Epoch(2),
             digest: [0xd1; 16],
+            outcome: SequenceOutcome::Staged { transaction: TransactionId(17) },
         }],
         aborted: vec![(Sequence(100), Sequence(110))],
         aborted_count: 10,
+        in_doubt: Some((Sequence(512), Sequence(520))),
         retired: false,
         note: "ask somebody".into(),
     }
@@ -551,6 +553,8 @@ pub(crate) fn responses() -> Vec<(&'static str, Response)> {
             }),
         ),
         ("resolved-aborted", Response::Resolve(SequenceOutcome::Aborted)),
+        ("resolved-staged", Response::Resolve(SequenceOutcome::Staged { transaction: TransactionId(17) })),
+        ("resolved-unknown", Response::Resolve(SequenceOutcome::Unknown)),
         ("resolved-unwritten", Response::Resolve(SequenceOutcome::Unwritten)),
         ("keep-alive", Response::KeepAlive(KeepAliveResponse { ttls_ms: vec![10_000, 0] })),
         ("retirement", Response::Retire(RetireResponse { next: Sequence(520) })),
@@ -751,6 +755,7 @@ pub(crate) fn rejections() -> Vec<(&'static str, Rejection)> {
         ),
         ("transaction", TransactionError::Expired { timeout_ms: 60_000 }.into()),
         ("transaction-timeout", Rejection::TransactionTimeoutOutOfRange { found: 0, max: 7_200_000 }),
+        ("sequence-in-doubt", Rejection::SequenceInDoubt { first: Sequence(512) }),
     ]
 }
 

@@ -197,6 +197,7 @@ fn rejection_exit_code(rejection: &Rejection) -> CliExitCode {
         Rejection::PermissionDenied { .. } => CliExitCode::NotAllowed,
         Rejection::Fenced { .. }
         | Rejection::SequenceReused { .. }
+        | Rejection::SequenceInDoubt { .. }
         | Rejection::Aborted { .. }
         | Rejection::Retired
         | Rejection::UnknownProducer

@@ -49,8 +49,14 @@ mod tests {
 
         let digest =
             Batch::parse_trusted(builder.seal(ProducerId(0), Epoch(0), Sequence(0))).unwrap().digest();
-        let batch =
-            BatchMetadata { first: Sequence(0), count: 2, offset: Offset(0), epoch: Epoch(1), digest };
+        let batch = BatchMetadata {
+            first: Sequence(0),
+            count: 2,
+            offset: Offset(0),
+            epoch: Epoch(1),
+            digest,
+            outcome: sequor_client::SequenceOutcome::Committed { offset: None, epoch: None },
+        };
         for (last_line, is_same, difference) in [("b", true, 2), ("bc", false, 1)] {
             let mismatch = BatchMismatch { batch, records: vec![Record::new("a"), Record::new(last_line)] };
             assert_eq!(differs_only_in_line_end(&mismatch), is_same, "{last_line}");

@@ -103,14 +103,17 @@ Examples:
         #[arg(long)]
         yes: bool,
     },
-    /// Show the outcome of a sequence number: committed, aborted, or unwritten.
+    /// Show the outcome of a sequence number: committed, aborted, staged, unwritten, or unknown.
     #[command(after_help = "\
 --abort permanently aborts an unwritten sequence number, and every unwritten one before it. No record can ever be \
 written with \
 these sequence numbers, and the producer continues with the next one. With `sequor append`, sequence numbers are \
 line positions: the aborted lines can never be appended with this producer.
 
-Exit code 3: there is no such producer, or it is retired.
+A staged record belongs to an open transaction, and becomes committed or aborted with it. An outcome is unknown if \
+the producer has exceeded the history that the brokers keep of its transactions.
+
+Exit code 3: there is no such producer, or it is retired. With --abort also: the record is staged.
 
 Examples:
   sequor producer resolve import/1 41
@@ -163,6 +166,8 @@ struct ProducerJson<'a> {
     note: &'a str,
     /// The newest aborted ranges of sequence numbers, each as start (inclusive) and end (exclusive).
     aborted: Vec<(u64, u64)>,
+    /// A range that includes all staged and unknown sequence numbers.
+    in_doubt: Option<(u64, u64)>,
     /// The newest batches.
     batches: Vec<BatchJson>,
 }
@@ -172,7 +177,9 @@ struct ProducerJson<'a> {
 struct BatchJson {
     first_sequence: u64,
     records: u32,
-    offset: u64,
+    outcome: &'static str,
+    /// `None` for a batch that was staged.
+    offset: Option<u64>,
     epoch: u64,
 }
 
@@ -181,7 +188,8 @@ impl<'a> ProducerJson<'a> {
         let batch = |batch: &protocol::BatchMetadata| BatchJson {
             first_sequence: batch.first.0,
             records: batch.count,
-            offset: batch.offset.0,
+            outcome: outcome_name(batch.outcome),
+            offset: committed_offset_and_epoch(batch.outcome).0,
             epoch: batch.epoch.0,
         };
         Self {
@@ -193,6 +201,7 @@ impl<'a> ProducerJson<'a> {
             retired: known.retired,
             note: &known.note,
             aborted: known.aborted.iter().map(|(first, end)| (first.0, end.0)).collect(),
+            in_doubt: known.in_doubt.map(|(first, end)| (first.0, end.0)),
             batches: known.batches.iter().map(batch).collect(),
         }
     }
@@ -341,12 +350,25 @@ fn render_producer(known: &protocol::ProducerInfo) -> String {
     for (first, end) in sealed {
         fact(RowStyle::Plain, "aborted", format_range(first.0..end.0, "sequence number"));
     }
+    if let Some((first, end)) = known.in_doubt {
+        fact(RowStyle::Plain, "may be uncommitted", format_range(first.0..end.0, "sequence number"));
+    }
 
     for batch in batches {
         let sequences =
             format_range(batch.first.0..batch.first.0 + u64::from(batch.count), "sequence number");
-        let written = format!("{sequences}, starting at offset {}, by epoch {}", batch.offset, batch.epoch);
-        fact(RowStyle::Plain, "written", written);
+        let (label, place) = match batch.outcome {
+            SequenceOutcome::Committed { offset: Some(offset), .. } => {
+                ("written", format!("starting at offset {offset}"))
+            }
+            SequenceOutcome::Committed { offset: None, .. } => ("written", "in a transaction".to_owned()),
+            SequenceOutcome::Staged { transaction } => {
+                ("staged", format!("in the open transaction {transaction}"))
+            }
+            // The rows above include these sequence numbers.
+            SequenceOutcome::Aborted | SequenceOutcome::Unknown | SequenceOutcome::Unwritten => continue,
+        };
+        fact(RowStyle::Plain, label, format!("{sequences}, {place}, by epoch {}", batch.epoch));
     }
     facts.render_text(0..0)
 }
@@ -391,20 +413,27 @@ async fn resolve_sequence(
 ) -> Result<(), CliError> {
     let known = find_producer(client, name).await?;
     let resolved = client.producers().resolve(known.id, known.epoch, sequence, abort).await?;
-    let (outcome, offset, epoch) = match resolved {
-        SequenceOutcome::Committed { offset, epoch } => {
-            ("committed", offset.map(|offset| offset.0), epoch.map(|epoch| epoch.0))
-        }
-        SequenceOutcome::Aborted => ("aborted", None, None),
-        SequenceOutcome::Unwritten => ("unwritten", None, None),
-    };
+    if abort && let SequenceOutcome::Staged { transaction } = resolved {
+        return Err(CliExitCode::Precondition.with_message(format!(
+            "sequence number {sequence} was not aborted: it is staged in an open transaction, which can still commit. \
+             To discard all records of that transaction, run `sequor transaction abort {transaction}`"
+        )));
+    }
 
+    let outcome = outcome_name(resolved);
+    let (offset, epoch) = committed_offset_and_epoch(resolved);
     buffered_stdout::print(&match format {
         OutputFormat::Json => to_json(&ResolveJson { sequence: sequence.0, outcome, offset, epoch }),
         OutputFormat::Table => {
             let meaning = match (resolved, offset, epoch) {
                 (SequenceOutcome::Unwritten, ..) => ": not written yet, but it still can be".to_owned(),
                 (SequenceOutcome::Aborted, ..) => ": it can never be written".to_owned(),
+                (SequenceOutcome::Staged { transaction }, ..) => {
+                    format!(": not written unless the open transaction {transaction} commits")
+                }
+                (SequenceOutcome::Unknown, ..) => {
+                    ": it is used, possibly by a transaction that has not committed".to_owned()
+                }
                 (_, Some(offset), Some(epoch)) => format!(" at offset {offset} by epoch {epoch}"),
                 (_, Some(offset), None) => format!(" at offset {offset}"),
                 (_, None, _) => ", but its offset is no longer known".to_owned(),
@@ -412,6 +441,21 @@ async fn resolve_sequence(
             format!("{outcome}{meaning}\n")
         }
     })
+}
+
+fn outcome_name(outcome: SequenceOutcome) -> &'static str {
+    match outcome {
+        SequenceOutcome::Committed { .. } => "committed",
+        SequenceOutcome::Aborted => "aborted",
+        SequenceOutcome::Unwritten => "unwritten",
+        SequenceOutcome::Staged { .. } => "staged",
+        SequenceOutcome::Unknown => "unknown",
+    }
+}
+
+fn committed_offset_and_epoch(outcome: SequenceOutcome) -> (Option<u64>, Option<u64>) {
+    let SequenceOutcome::Committed { offset, epoch } = outcome else { return (None, None) };
+    (offset.map(|offset| offset.0), epoch.map(|epoch| epoch.0))
 }
 
 fn to_json(value: &impl Serialize) -> String {

@@ -121,6 +121,8 @@ define_bugs! {
     StagedLimitKeepsTransaction,
     /// The sequence numbers of discarded records still count as written.
     StagedSequencesNotAborted,
+    /// A staged batch counts as committed once it has left the deduplication window.
+    StagedResolvedAsCommitted,
     /// The leader expires a transaction before its timeout.
     StagedExpiryEarly,
     /// The leader expires no transaction.

@@ -428,7 +428,7 @@ impl WorkloadState {
             Ok(SequenceOutcome::Unwritten) => {
                 self.recorder.record(&HistoryEvent::SequenceUnused { id: inquiry_id, sequence });
             }
-            Err(_) => {}
+            Ok(SequenceOutcome::Staged { .. } | SequenceOutcome::Unknown) | Err(_) => {}
         }
     }
 

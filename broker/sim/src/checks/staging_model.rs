@@ -6,7 +6,7 @@
 //! | a transaction expires | Its timeout has elapsed |
 //! | a run is relocated | The copy has the same batches |
 //! | an entry is applied | The brokers have the model's open transactions |
-//! | | The discarded sequence numbers of a named owner are aborted |
+//! | | The sequence numbers of a batch are staged, committed or aborted, like its transaction |
 //! | the run ends | No transaction is open that was overdue when the faults ended |
 //!
 //! Only placed batches enter the model of the topics (`topic_model.rs`), so no reader may get any other.
@@ -14,7 +14,8 @@
 use std::{collections::BTreeMap, mem};
 
 use sequor_protocol::{
-    Epoch, ProducerId, Sequence, StoredBatch, TransactionError, TransactionId, TransactionOwner, batch::Batch,
+    Epoch, ProducerId, Rejection, Sequence, SequenceOutcome, StoredBatch, TransactionError, TransactionId,
+    TransactionOwner, batch::Batch,
 };
 use sequor_state::{
     entry_effects::{ChangeStaged, EntryEffect, Placement, RelocateStaged},
@@ -23,6 +24,10 @@ use sequor_state::{
 use sequor_wal::Index;
 
 use crate::coverage::StateCoverageCounters;
+
+/// The brokers report no outcome as unknown until its producer has had more aborted ranges than this.
+const KEPT_ABORTS_MIN: usize = 32;
+const COMMITTED: SequenceOutcome = SequenceOutcome::Committed { offset: None, epoch: None };
 
 /// Identifies a batch or a commit request: its producer, and its first sequence number.
 pub(crate) type WriteId = (ProducerId, Sequence);
@@ -33,6 +38,8 @@ pub(super) struct StagedBatch {
     pub(super) batch: Batch,
     /// The entry with the newest copy of the batch.
     pub(super) entry_index: Index,
+    /// Whether the producer was opened again or has ended since, so that the batch cannot be committed.
+    is_fenced: bool,
 }
 
 #[derive(Debug)]
@@ -53,8 +60,12 @@ pub(super) struct StagingModel {
     newest_id: TransactionId,
     /// The batches that the current request has yet to place, last first. `None` unless it is a commit.
     unplaced: Option<Vec<WriteId>>,
-    /// The batches that were discarded since the last comparison, if their producer owned their transaction.
-    discarded: Vec<Batch>,
+    /// The batches of all transactions that have ended, each with its outcome.
+    ended: Vec<(Batch, SequenceOutcome)>,
+    /// How many of `ended` were compared with a state.
+    compared_count: usize,
+    /// An upper bound for the number of aborted ranges that each producer has had.
+    abort_counts: BTreeMap<ProducerId, usize>,
 }
 
 impl StagingModel {
@@ -76,7 +87,7 @@ impl StagingModel {
                 if let Some((owner, timeout_ms)) = &staged.op.begins {
                     self.begin(owner, log_time_ms + timeout_ms);
                 }
-                let batch = StagedBatch { batch: staged.op.batch(), entry_index: index };
+                let batch = StagedBatch { batch: staged.op.batch(), entry_index: index, is_fenced: false };
                 self.open_mut(staged.op.transaction)?.batches.push(batch);
             }
             EntryEffect::Placement(placed) => return self.place(&placed.op, unplaced.unwrap_or_default()),
@@ -90,6 +101,7 @@ impl StagingModel {
             EntryEffect::OpenProducer(open) => self.end_producer(open.leader_assignment.id),
             EntryEffect::Retire(retire) => self.end_producer(retire.op.producer),
             EntryEffect::EndSession(end) => self.end_producer(end.op.session),
+            EntryEffect::Resolve(abort) => *self.abort_counts.entry(abort.op.producer).or_default() += 1,
             _ => {}
         }
         Ok(Vec::new())
@@ -128,6 +140,7 @@ impl StagingModel {
             placed.push(next);
         }
         self.unplaced = Some(unplaced);
+        self.ended.extend(placed.iter().map(|it| (it.batch.clone(), COMMITTED)));
         Ok(placed)
     }
 
@@ -161,6 +174,11 @@ impl StagingModel {
 
     fn end_producer(&mut self, producer: ProducerId) {
         self.discard_by_owner(&TransactionOwner::Producer(producer), "transaction ended with its producer");
+        let batches = self.open.values_mut().flat_map(|it| &mut it.batches);
+        for staged in batches.filter(|it| it.batch.producer() == producer) {
+            staged.is_fenced = true;
+            *self.abort_counts.entry(producer).or_default() += 1;
+        }
     }
 
     fn discard_by_owner(&mut self, owner: &TransactionOwner, label: &'static str) {
@@ -172,8 +190,9 @@ impl StagingModel {
     fn discard(&mut self, id: TransactionId, label: &'static str) {
         let Some(transaction) = self.open.remove(&id) else { return };
         self.coverage.record(label);
-        if let TransactionOwner::Producer(_) = transaction.owner {
-            self.discarded.extend(transaction.batches.into_iter().map(|it| it.batch));
+        for StagedBatch { batch, .. } in transaction.batches {
+            *self.abort_counts.entry(batch.producer()).or_default() += 1;
+            self.ended.push((batch, SequenceOutcome::Aborted));
         }
     }
 
@@ -202,15 +221,58 @@ impl StagingModel {
             return Err(format!("the open transactions have {found:?} records instead of {expected:?}"));
         }
 
-        for batch in mem::take(&mut self.discarded) {
-            let producer = state.producers().describe_by_id(batch.producer());
-            let Some(producer) = producer.filter(|it| !it.name.is_empty() && !it.retired) else { continue };
-            let first = batch.first_sequence();
-            if !producer.aborted.iter().any(|(start, end)| *start <= first && batch.end_sequence() <= *end) {
-                return Err(format!("{}/{first} was discarded, but counts as written", producer.name));
+        for (&transaction, open) in &self.open {
+            for staged in &open.batches {
+                let expected = if staged.is_fenced {
+                    SequenceOutcome::Aborted
+                } else {
+                    SequenceOutcome::Staged { transaction }
+                };
+                self.check_outcome(state, &staged.batch, expected)?;
             }
         }
-        Ok(())
+
+        // Each comparison also repeats an earlier one, because the brokers evict history.
+        let (earlier, new) = self.ended.split_at(mem::replace(&mut self.compared_count, self.ended.len()));
+        let repeated = earlier.get(state.hash() as usize % earlier.len().max(1));
+        new.iter()
+            .chain(repeated)
+            .try_for_each(|(batch, expected)| self.check_outcome(state, batch, *expected))
+    }
+
+    /// Checks what a state reports about a staged batch: to a resolve, and to an append with its sequence numbers.
+    fn check_outcome(
+        &self,
+        state: &StateMachine,
+        batch: &Batch,
+        expected: SequenceOutcome,
+    ) -> Result<(), String> {
+        let producer = batch.producer();
+        let sequence = batch.first_sequence().plus(state.entry_index() % u64::from(batch.record_count()));
+        // A producer that has ended reports no outcomes.
+        let Ok(found) = state.sequence_outcome(producer, sequence) else { return Ok(()) };
+        let is_correct = match (found, expected) {
+            (SequenceOutcome::Committed { offset: None, .. }, COMMITTED) => true,
+            (SequenceOutcome::Unknown, COMMITTED | SequenceOutcome::Aborted) => {
+                self.abort_counts.get(&producer).is_some_and(|count| *count > KEPT_ABORTS_MIN)
+            }
+            _ => found == expected,
+        };
+        if !is_correct {
+            return Err(format!(
+                "the staged record {producer}/{sequence} is {found:?} instead of {expected:?}"
+            ));
+        }
+
+        match state.evaluate_append(batch) {
+            Err(Rejection::Aborted { .. } | Rejection::SequenceInDoubt { .. } | Rejection::Fenced { .. }) => {
+                Ok(())
+            }
+            Err(_) if expected == COMMITTED => Ok(()),
+            other => {
+                Err(format!("{producer}/{sequence} is {expected:?}, but an append of it gets {other:?}"))
+            }
+        }
     }
 
     /// Returns the first entry that holds a batch of an open transaction.

@@ -262,7 +262,7 @@ impl TopicModel {
     fn place(&mut self, placement: &Placement, batches: Vec<StagedBatch>) -> Result<(), String> {
         let run_bytes = batches.iter().map(|it| stored_batch::stored_bytes(&it.batch) as u64).sum();
         let mut earlier = 0;
-        for StagedBatch { batch, entry_index } in batches {
+        for StagedBatch { batch, entry_index, .. } in batches {
             let position = placement.position_after(earlier);
             earlier += u64::from(batch.record_count());
             self.append(batch, position, entry_index, Some(run_bytes))?;

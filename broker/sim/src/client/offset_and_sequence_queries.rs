@@ -6,7 +6,10 @@ use sequor_client::core::{CallId, ClientCoreEvent};
 use sequor_protocol::{Response, Sequence, SequenceOutcome};
 
 use super::history_recorder::HistoryRecorder;
-use crate::{checks::invariants::InvariantViolation, consistency_check::HistoryEvent};
+use crate::{
+    checks::invariants::{InvariantViolation, violation_error},
+    consistency_check::HistoryEvent,
+};
 
 /// Maximum number of queries in flight.
 const QUERIES_MAX: usize = 4;
@@ -74,6 +77,11 @@ impl PendingQueries {
                     }
                     SequenceOutcome::Aborted => HistoryEvent::Aborted { producer, sequence },
                     SequenceOutcome::Unwritten => HistoryEvent::SequenceUnused { id, sequence },
+                    SequenceOutcome::Staged { .. } | SequenceOutcome::Unknown => {
+                        return violation_error(format!(
+                            "{producer} stages nothing, but {sequence} is {resolved:?}"
+                        ));
+                    }
                 })
             }
             ClientCoreEvent::CallUnknown { call, .. } | ClientCoreEvent::CallFailed { call, .. } => {

@@ -1,5 +1,5 @@
 //! What a simulated client does beside its staged transactions (`staging_workload.rs`): it trims the log, aborts
-//! transactions as an operator, and changes consumer groups in its commits.
+//! transactions as an operator, resolves sequence numbers, and changes consumer groups in its commits.
 
 use sequor_broker::core::time::MonotonicTime;
 use sequor_client::core::{ClientCoreEvent, Transaction};
@@ -37,6 +37,12 @@ impl SimClient {
             };
             let deadline = self.random_deadline(now, TIMEOUT_US);
             self.core.call(self.local_time(now), request, deadline);
+
+            if chance_per_mille(&mut self.random, 300)
+                && let Some(resolve) = self.staging.resolve_request(chance_per_mille(&mut self.random, 300))
+            {
+                self.core.call(self.local_time(now), resolve, deadline);
+            }
         }
         self.staging.next_admin_request_at
     }

@@ -18,8 +18,8 @@ use sequor_client::core::{
     Transaction,
 };
 use sequor_protocol::{
-    Compare, CompareOp, CompressionCodec, Epoch, GroupLag, KeyRange, Op, ProducerId, Rejection, Revision,
-    Sequence, StageTarget, StagedAction, TransactionOwner, batch::BatchBuilder,
+    Compare, CompareOp, CompressionCodec, Epoch, GroupLag, KeyRange, Op, ProducerId, Rejection,
+    ResolveRequest, Revision, Sequence, StageTarget, StagedAction, TransactionOwner, batch::BatchBuilder,
 };
 
 use super::{
@@ -125,6 +125,12 @@ impl StagingWorkload {
     /// Returns the name of the named producer, if it is open.
     pub(super) fn producer_name(&self) -> Option<&String> {
         self.writers[NAMED].as_ref().map(|writer| &writer.name)
+    }
+
+    /// Returns a request for the outcome of the named producer's last sequence number, if it has used one.
+    pub(super) fn resolve_request(&self, abort: bool) -> Option<ResolveRequest> {
+        let Writer { id, epoch, next, .. } = *self.writers[NAMED].as_ref()?;
+        Some(ResolveRequest { producer: id, epoch, sequence: Sequence(next.0.checked_sub(1)?), abort })
     }
 }
 

@@ -50,6 +50,11 @@ impl DedupWindowEntry {
         self.first_sequence.plus(self.sequence_count.into())
     }
 
+    /// Returns the transaction in which the batch was staged, if any.
+    pub(crate) fn staged_in(&self) -> Option<TransactionId> {
+        if let WriteKind::Staged(transaction) = self.kind { Some(transaction) } else { None }
+    }
+
     /// Returns the offsets of the batch's records.
     pub(crate) fn offset_span(&self) -> OffsetSpan {
         let Self { offset, topic_offset, sequence_count: count, epoch, .. } = *self;

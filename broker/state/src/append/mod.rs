@@ -9,3 +9,4 @@ pub(crate) mod producer_index;
 pub(crate) mod producer_state;
 mod producer_store;
 pub mod producer_table;
+mod staged_sequences;

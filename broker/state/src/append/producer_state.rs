@@ -8,9 +8,9 @@
 //!   ├──────────┬─aborted─┬──┼───────┼───────┼─────────┼───────┼─ ─ ─
 //! ```
 //!
-//! Every sequence number below `next_sequence` has one of two permanent outcomes: written or aborted. For the newest
-//! ones, the window also stores their offsets and digests. For older ones, only the outcome is known. A staged batch
-//! counts as written until its transaction is discarded.
+//! Every sequence number below `next_sequence` is used, and ends as either written or aborted. For the newest ones, the
+//! window also stores their offsets and digests. For older ones, only the outcome is known. A staged batch is neither
+//! written nor aborted until its transaction ends (`staged_sequences.rs`).
 //!
 //! A batch is checked in this order: whether the producer is retired, whether any sequence number is aborted, whether
 //! all are written (in *any* epoch), whether the epoch is current, whether some overlap written ones, and whether there
@@ -43,32 +43,37 @@ use serde::{Deserialize, Serialize};
 use super::{
     batch_chain::BatchChain,
     dedup_window::{DedupWindow, DedupWindowEntry, WriteKind},
+    staged_sequences::StagedSequences,
 };
 use crate::{
     keys::evaluated_txn::{Commit, TxnOutcome},
     state_hash::{StateHash, split_u128},
 };
 
-/// The maximum number of batches and aborted ranges of a small producer.
+/// The maximum number of batches and ranges of a small producer.
 const SMALL_ITEMS_MAX: usize = 64;
-/// Discarded transactions add no aborted ranges beyond this number, so that failed batches can still be aborted.
-const STAGED_ABORTS_MAX: usize = 32_768;
-const _: () = assert!(STAGED_ABORTS_MAX < ABORTED_RANGES_MAX);
+/// Beyond this number of aborted ranges, each discarded range of a named producer's own transaction evicts the oldest
+/// one. Failed batches can therefore still be aborted.
+pub(crate) const OWNER_ABORTS_MAX: usize = 32_768;
+const _: () = assert!(OWNER_ABORTS_MAX < ABORTED_RANGES_MAX);
+/// The same limit for the transactions of sessions and keys. A Kafka client has a producer for each partition, and
+/// those must stay small however often it aborts.
+pub(crate) const RECENT_ABORTS_MAX: usize = 32;
 
 /// The state of one named producer or one session. A session has an empty name.
 ///
 /// Invariants:
 /// 1. `epoch` is at least 1, and increases by exactly 1 each time another instance opens the producer.
-/// 2. Every sequence number below `next_sequence` is either written or in `aborted_ranges`, never both. None from
-///    `next_sequence` on is either.
-/// 3. From the first batch of `dedup_window` on, the window and `aborted_ranges` cover every sequence number below
-///    `next_sequence`. Offsets increase with sequence numbers.
+/// 2. Every sequence number below `next_sequence` is written, unless it is in `aborted_ranges` or `staged`. None from
+///    `next_sequence` on is in either.
+/// 3. From the first batch of `dedup_window` on, the window, `aborted_ranges` and `staged` cover every sequence number
+///    below `next_sequence`. The offsets of appends increase with sequence numbers.
 /// 4. The newest batch stays in the window even if it will not be retried, so that a successor can compare its input
 ///    with it.
 /// 5. The ranges in `aborted_ranges` neither overlap nor touch.
 /// 6. The current epoch wrote the written sequence numbers from `epoch_start_sequence` on. Older epochs wrote the
 ///    earlier ones.
-/// 7. A retired producer has an empty window and no aborted ranges, because they are never looked up again.
+/// 7. A retired producer has an empty window and no aborted or staged ranges, because they are never looked up.
 /// 8. `aborted_ranges_hash` is the sum of the hashes of `aborted_ranges`.
 #[derive(Clone, Debug)]
 pub(crate) struct ProducerEntry {
@@ -85,6 +90,7 @@ pub(crate) struct ProducerEntry {
     pub(super) newest_batch_chain: Option<BatchChain>,
     /// The aborted ranges of sequence numbers, from the start (inclusive) to the end (exclusive).
     aborted_ranges: OrdMap<Sequence, Sequence>,
+    staged: StagedSequences,
     pub(crate) is_retired: bool,
     pub(crate) annotation: Arc<str>,
     /// The hash of the name and the annotation.
@@ -144,6 +150,7 @@ impl ProducerEntry {
             dedup_window: DedupWindow::default(),
             newest_batch_chain: None,
             aborted_ranges: OrdMap::new(),
+            staged: StagedSequences::default(),
             is_retired: false,
         }
     }
@@ -170,7 +177,16 @@ impl ProducerEntry {
         if self.is_next_in_sequence(range)? {
             return Ok(None);
         }
-        let slot = self.original_write(range)?;
+
+        let is_still_staged = |slot: &&DedupWindowEntry| {
+            (slot.first_sequence, slot.digest) == (first, batch.digest())
+                && matches!(self.outcome_of_used(first), SequenceOutcome::Staged { .. })
+                && !self.is_written_by_later_epoch(range)
+        };
+        let slot = match self.dedup_window.batch_at_or_before(first).filter(is_still_staged) {
+            Some(slot) => slot,
+            None => self.original_write(range)?,
+        };
         match slot.kind {
             WriteKind::Staged(transaction)
                 if (slot.first_sequence, slot.digest) == (first, batch.digest()) =>
@@ -181,13 +197,31 @@ impl ProducerEntry {
         }
     }
 
-    /// Returns the write that used the first of these sequence numbers, which are all written.
+    /// Returns the write that used the first of these sequence numbers, which are all used.
     fn original_write(&self, range: SequenceRange) -> Result<&DedupWindowEntry, Rejection> {
         if self.is_written_by_later_epoch(range) {
             return Err(self.fenced_rejection());
         }
+        self.check_not_in_doubt(range)?;
         let slot = self.dedup_window.batch_at_or_before(range.first);
         slot.ok_or(Rejection::AlreadyCommitted { next: self.next_sequence })
+    }
+
+    /// Rejects sequence numbers of which one is staged or has an unknown outcome. Every other response to a used
+    /// sequence number tells the client that it is written.
+    fn check_not_in_doubt(&self, SequenceRange { first, end, .. }: SequenceRange) -> Result<(), Rejection> {
+        let check = |sequences| {
+            self.staged
+                .first_in_doubt(sequences)
+                .map_or(Ok(()), |first| Err(Rejection::SequenceInDoubt { first }))
+        };
+        let slots = self.dedup_window.iter_from(first).take_while(|slot| slot.first_sequence < end);
+        let mut unchecked = first;
+        for written in slots.filter(|slot| slot.staged_in().is_none()) {
+            check(unchecked..written.first_sequence)?;
+            unchecked = unchecked.max(written.end_sequence());
+        }
+        check(unchecked..end)
     }
 
     /// Classifies a transaction with the sequence numbers `first..end` as new or as a duplicate, or rejects it.
@@ -219,11 +253,11 @@ impl ProducerEntry {
             .collect()
     }
 
-    /// Returns `true` if these are the next sequence numbers, and `false` if all of them are already written. Rejects
+    /// Returns `true` if these are the next sequence numbers, and `false` if all of them are already used. Rejects
     /// every other case.
     fn is_next_in_sequence(
         &self,
-        SequenceRange { epoch, first, end }: SequenceRange,
+        range @ SequenceRange { epoch, first, end }: SequenceRange,
     ) -> Result<bool, Rejection> {
         self.check_not_retired()?;
         if let Some((first, end)) = self.first_aborted_overlap(first, end) {
@@ -235,6 +269,7 @@ impl ProducerEntry {
 
         self.check_epoch(epoch)?;
         if first < self.next_sequence {
+            self.check_not_in_doubt(range)?;
             return Err(Rejection::PartlyCommitted { up_to: self.next_sequence });
         }
         if first > self.next_sequence {
@@ -327,7 +362,7 @@ impl ProducerEntry {
     }
 
     /// Evaluates a request to abort all unwritten sequence numbers up to and including `sequence`. Returns
-    /// `Ok(Err(outcome))` if `sequence` is already committed or aborted, and otherwise `Ok(Ok(first))` with the first
+    /// `Ok(Err(outcome))` if `sequence` is already used, and otherwise `Ok(Ok(first))` with the first
     /// sequence number to abort. Rejects the request if the producer is retired, the epoch is not current, `sequence`
     /// is too far ahead, or there are too many aborted ranges.
     pub(crate) fn evaluate_abort(
@@ -337,7 +372,7 @@ impl ProducerEntry {
     ) -> Result<Result<Sequence, SequenceOutcome>, Rejection> {
         match self.sequence_outcome(sequence)? {
             SequenceOutcome::Unwritten => {}
-            known @ (SequenceOutcome::Committed { .. } | SequenceOutcome::Aborted) => return Ok(Err(known)),
+            used => return Ok(Err(used)),
         }
 
         self.check_epoch(epoch)?;
@@ -369,19 +404,32 @@ impl ProducerEntry {
         if sequence >= self.next_sequence {
             return Ok(SequenceOutcome::Unwritten);
         }
+        Ok(self.outcome_of_used(sequence))
+    }
+
+    /// Returns the outcome of a sequence number below `next_sequence`.
+    fn outcome_of_used(&self, sequence: Sequence) -> SequenceOutcome {
         if self.first_aborted_overlap(sequence, sequence.plus(1)).is_some() {
-            return Ok(SequenceOutcome::Aborted);
+            return SequenceOutcome::Aborted;
         }
 
-        let slot = self.dedup_window.batch_at_or_before(sequence);
-        Ok(SequenceOutcome::Committed {
+        let slot =
+            self.dedup_window.batch_at_or_before(sequence).filter(|slot| sequence < slot.end_sequence());
+        let staged_in = slot.and_then(DedupWindowEntry::staged_in);
+        let may_be_staged = slot.is_none() || staged_in.is_some();
+        inject_bug!(StagedResolvedAsCommitted, let may_be_staged = staged_in.is_some());
+        if may_be_staged && let Some(outcome) = self.staged.outcome(sequence, staged_in) {
+            return outcome;
+        }
+
+        SequenceOutcome::Committed {
             offset: slot
                 .filter(|slot| slot.kind == WriteKind::Append)
                 .map(|slot| slot.offset.plus(sequence.0 - slot.first_sequence.0)),
             epoch: slot
                 .map(|slot| slot.epoch)
                 .or((sequence >= self.epoch_start_sequence).then_some(self.epoch)),
-        })
+        }
     }
 
     pub(crate) fn apply_open(&mut self, instance: Instance, epoch: Epoch, end: Offset) {
@@ -390,6 +438,8 @@ impl ProducerEntry {
         self.instance = instance;
         self.opened_at_offset = end;
         self.epoch_start_sequence = self.next_sequence;
+        // The transaction of a key stays open, but cannot be committed with the batches of an older epoch.
+        self.abort_staged(None, usize::MAX, RECENT_ABORTS_MAX);
     }
 
     /// Records a batch that was appended or staged.
@@ -405,6 +455,10 @@ impl ProducerEntry {
             first_sequence, self.next_sequence,
             "an applied batch starts at the next sequence number"
         );
+
+        if let WriteKind::Staged(transaction) = kind {
+            self.staged.push(transaction, first_sequence..batch.end_sequence());
+        }
 
         let OffsetSpan { offset, topic_offset, count: sequence_count, epoch } = span;
         let digest = batch.digest();
@@ -464,18 +518,42 @@ impl ProducerEntry {
         self.next_sequence = end;
     }
 
-    /// Aborts the sequence numbers of staged batches that were discarded.
-    pub(crate) fn abort_staged(&mut self, ranges: &[Range<Sequence>]) {
-        for &Range { start, mut end } in ranges {
-            if self.is_retired || self.aborted_ranges.len() >= STAGED_ABORTS_MAX {
-                return;
+    /// Makes the sequence numbers that a transaction has staged count as written.
+    pub(crate) fn commit_staged(&mut self, transaction: TransactionId) {
+        self.staged.take(Some(transaction));
+    }
+
+    /// Aborts the sequence numbers that one transaction has staged, or that any has. Only the newest `new_ranges_max`
+    /// ranges are recorded, and each evicts the oldest aborted range if there are more than `kept_ranges_max`.
+    pub(crate) fn abort_staged(
+        &mut self,
+        transaction: Option<TransactionId>,
+        new_ranges_max: usize,
+        kept_ranges_max: usize,
+    ) {
+        let discarded = self.staged.take(transaction);
+        inject_bug!(StagedSequencesNotAborted, return);
+        for (newer_count, range) in discarded.into_iter().rev().enumerate() {
+            let Range { start, mut end } = range.sequences;
+            if range.has_other_writes || newer_count >= new_ranges_max {
+                self.staged.mark_unknown_before(end);
+                continue;
             }
+
             if let Some(next_end) = self.aborted_ranges.remove(&end) {
                 self.aborted_ranges_hash -= StateHash::of_numbers([end.0, next_end.0]);
                 end = next_end;
             }
             let touching = self.aborted_ranges.get_prev(&start).filter(|(_, before)| **before == start);
             self.insert_aborted_range(touching.map_or(start, |(first, _)| *first), end);
+
+            if self.aborted_ranges.len() > kept_ranges_max
+                && let Some(&(first, end)) = self.aborted_ranges.get_min()
+            {
+                self.aborted_ranges.remove(&first);
+                self.aborted_ranges_hash -= StateHash::of_numbers([first.0, end.0]);
+                self.staged.mark_unknown_before(end);
+            }
         }
     }
 
@@ -486,6 +564,7 @@ impl ProducerEntry {
 
     pub(crate) fn apply_retire(&mut self) {
         self.is_retired = true;
+        self.staged = StagedSequences::default();
         self.dedup_window = DedupWindow::default();
         self.aborted_ranges = OrdMap::new();
         self.aborted_ranges_hash = StateHash::default();
@@ -500,6 +579,7 @@ impl ProducerEntry {
             offset: slot.offset,
             epoch: slot.epoch,
             digest: slot.digest,
+            outcome: self.outcome_of_used(slot.first_sequence),
         });
 
         let omitted = self.aborted_ranges.len().saturating_sub(REPORTED_ABORTS_MAX);
@@ -513,6 +593,7 @@ impl ProducerEntry {
             batches: batches.collect(),
             aborted: aborted.collect(),
             aborted_count: self.aborted_ranges.iter().map(|(first, end)| end.0 - first.0).sum(),
+            in_doubt: self.staged.bounds(),
             retired: self.is_retired,
             note: self.annotation.to_string(),
         }
@@ -546,6 +627,7 @@ impl ProducerEntry {
             high,
             window,
             aborted,
+            self.staged.state_hash().0,
             index,
             part,
             size,
@@ -554,7 +636,7 @@ impl ProducerEntry {
 
     /// Returns whether the encoded producer takes at most a few kilobytes, so that it fits into a packed block.
     pub(crate) fn fits_packed_block(&self) -> bool {
-        self.dedup_window.len() + self.aborted_ranges.len() <= SMALL_ITEMS_MAX
+        self.dedup_window.len() + self.aborted_ranges.len() + self.staged.ranges().len() <= SMALL_ITEMS_MAX
     }
 
     fn insert_aborted_range(&mut self, first: Sequence, end: Sequence) {
@@ -581,6 +663,7 @@ pub(crate) struct EncodedProducer {
     next_sequence: Sequence,
     dedup_entries: Vec<DedupWindowEntry>,
     aborted_ranges: Vec<(Sequence, Sequence)>,
+    staged: StagedSequences,
     is_retired: bool,
     annotation: String,
     newest_batch_chain: Option<BatchChain>,
@@ -612,6 +695,7 @@ impl From<&ProducerEntry> for EncodedProducer {
             next_sequence,
             dedup_entries,
             aborted_ranges,
+            staged: producer.staged.clone(),
             is_retired,
             annotation,
             newest_batch_chain,
@@ -631,6 +715,7 @@ impl From<EncodedProducer> for ProducerEntry {
         producer.epoch_start_sequence = epoch_start_sequence;
         producer.next_sequence = next_sequence;
         producer.is_retired = is_retired;
+        producer.staged = encoded.staged;
         encoded.dedup_entries.into_iter().for_each(|slot| producer.dedup_window.push(slot));
         encoded.aborted_ranges.into_iter().for_each(|(first, end)| producer.insert_aborted_range(first, end));
         producer

@@ -119,6 +119,7 @@ impl ProducerTable {
     ///   them are written.
     /// - [`Rejection::SequenceReused`] if its sequence numbers were written with different content.
     /// - [`Rejection::AlreadyCommitted`] if they are written, but too old to be compared.
+    /// - [`Rejection::SequenceInDoubt`] if one of them is staged, or its outcome is no longer known.
     pub fn evaluate_append(&self, batch: &Batch, id_counter: u64) -> Result<AppendDedupResult, Rejection> {
         self.get(batch.producer(), id_counter)?.evaluate_append(batch)
     }
@@ -154,6 +155,11 @@ impl ProducerTable {
     #[must_use]
     pub fn name(&self, id: ProducerId) -> Option<&str> {
         self.store.name(id).filter(|name| !name.is_empty())
+    }
+
+    /// Returns whether a named producer or a session has this id.
+    pub(crate) fn contains(&self, id: ProducerId) -> bool {
+        self.store.name(id).is_some()
     }
 
     /// Returns the name by which filters select a producer. That of a session is `#` and its id.

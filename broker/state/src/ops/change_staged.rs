@@ -47,7 +47,7 @@ impl WriteOp for ChangeStaged {
             Self::Begin { ref owner, timeout_ms } => {
                 state.staging.begin(owner.clone(), state.log_time_ms, timeout_ms);
             }
-            Self::Commit(id) => _ = state.staging.remove(id),
+            Self::Commit(id) => state.commit_transaction(id),
             Self::Abort(id) => _ = state.abort_transaction(id),
             Self::Fail(id, reason) => {
                 state.fail_transaction(id, reason);

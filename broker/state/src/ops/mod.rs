@@ -202,7 +202,7 @@ pub fn is_evaluation_final(operation: &Operation, evaluation: &EvaluationResult)
     match evaluation {
         EvaluationResult::AlreadyApplied(Response::Append(appended)) => appended.duplicate,
         EvaluationResult::AlreadyApplied(Response::Resolve(resolved)) => {
-            *resolved != SequenceOutcome::Unwritten
+            matches!(resolved, SequenceOutcome::Committed { .. } | SequenceOutcome::Aborted)
         }
         EvaluationResult::AlreadyApplied(Response::Retire(_)) => true,
         EvaluationResult::Reject(Rejection::Fenced { by, .. }) => {

@@ -71,8 +71,8 @@ impl WriteOp for OpenProducer {
 
     fn apply(&self, granted: AssignedProducerEpoch, state: &mut StateMachine) -> Response {
         state.id_counter = state.id_counter.max(Token(granted.id.0));
-        state.producers.apply_open(&self.name, self.instance, granted, state.end_offset);
         state.abort_transaction_of(granted.id);
+        state.producers.apply_open(&self.name, self.instance, granted, state.end_offset);
         let info = state.producers.describe(&self.name);
         Response::OpenProducer(info.expect("the producer was just inserted"))
     }

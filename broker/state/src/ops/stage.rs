@@ -91,7 +91,12 @@ impl StateMachine {
     /// Evaluates a request to stage a batch, without changing the state.
     pub(super) fn evaluate_stage(&self, op: &StageOp) -> Result<EvaluationResult, Rejection> {
         let batch = &op.append.batch;
-        if let Some((span, staged_in)) = self.producer(batch.producer())?.evaluate_stage(batch)? {
+        let duplicate = self.producer(batch.producer())?.evaluate_stage(batch);
+        if matches!((&op.target, &duplicate), (StageTarget::Key { .. }, Err(Rejection::Aborted { .. }))) {
+            // The client needs the reason if its transaction has failed, or has another owner.
+            self.select_transaction(op)?;
+        }
+        if let Some((span, staged_in)) = duplicate? {
             return self.evaluate_duplicate_stage(op, span, staged_in);
         }
 
@@ -121,7 +126,7 @@ impl StateMachine {
         span: OffsetSpan,
         staged_in: TransactionId,
     ) -> Result<EvaluationResult, Rejection> {
-        // The clients of a key may send the records of an aborted transaction again, with the same sequence numbers.
+        // The clients of a key may send the records of an earlier transaction again, with the same sequence numbers.
         if matches!(op.target, StageTarget::Key { .. }) && self.select_transaction(op)?.0 != staged_in {
             return Err(Rejection::SequenceReused {
                 first: op.append.batch.first_sequence(),
@@ -231,8 +236,7 @@ impl WriteOp for StageBatch {
             at: self.stored_byte_offset as u32,
             bytes: self.stored.len() as u32,
         };
-        let sequences = batch.first_sequence()..batch.end_sequence();
-        state.staging.add_batch(slot, source, Run::of_batch(&batch, location), sequences, filter_counts);
+        state.staging.add_batch(slot, source, Run::of_batch(&batch, location), filter_counts);
 
         let span = OffsetSpan {
             offset: state.end_offset.plus(earlier),

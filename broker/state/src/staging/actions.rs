@@ -1,5 +1,7 @@
 //! Evaluates the ops of a transaction that open, commit or abort staged transactions.
 
+use std::collections::BTreeSet;
+
 use sequor_injected_bugs::inject_bug;
 use sequor_protocol::{
     LimitedResourceKind, ProducerId, Rejection, StagedAction, TopicAccess, TransactionError, TransactionId,
@@ -8,10 +10,15 @@ use sequor_protocol::{
 
 use super::table::StagedTransaction;
 use crate::{
+    append::producer_state::{OWNER_ABORTS_MAX, RECENT_ABORTS_MAX},
     cluster::authorization::RequiredPermission,
+    cpu_cost,
     ops::{ChangeStaged, EntryEffect, LoggedOp, Operation, PLACEMENT_BYTES_MAX},
     state_machine::StateMachine,
 };
+
+/// Number of aborted ranges that the producers of one discarded transaction share. It bounds the work of an abort.
+const RANGES_PER_ABORT_MAX: usize = 4096;
 
 impl StateMachine {
     /// Returns the effects of a branch's ops on staged transactions. [`StateMachine::assign_batch_position`] completes
@@ -135,18 +142,35 @@ impl StateMachine {
         }
     }
 
-    /// Removes a transaction with its records, and returns it.
-    ///
-    /// If a named producer owns it, the sequence numbers of the records become aborted. A later writer that resumes
-    /// its input at the producer's next sequence number would otherwise skip records that were never appended.
+    /// Returns the producers that have staged batches in a transaction, and still exist.
+    fn producers_of(&self, id: TransactionId) -> BTreeSet<ProducerId> {
+        let producers = self.staging.parts_of(id).map(|part| part.source.producer);
+        producers.filter(|producer| self.producers.contains(*producer)).collect()
+    }
+
+    /// Removes a transaction whose runs are all placed. Its sequence numbers become written.
+    pub(crate) fn commit_transaction(&mut self, id: TransactionId) {
+        for producer in self.producers_of(id) {
+            self.producers.update_producer(producer, |it| it.commit_staged(id));
+        }
+        self.staging.remove(id);
+    }
+
+    /// Removes a transaction with its records, and returns it. Its sequence numbers become aborted.
     pub(crate) fn abort_transaction(&mut self, id: TransactionId) -> Option<StagedTransaction> {
+        let producers = self.producers_of(id);
         let transaction = self.staging.remove(id)?;
         self.last_record_expiry_index = self.entry_index;
-        inject_bug!(StagedSequencesNotAborted, return Some(transaction));
-        if let TransactionOwner::Producer(producer) = transaction.owner
-            && self.producers.name(producer).is_some()
-        {
-            self.producers.update_producer(producer, |it| it.abort_staged(&transaction.owner_sequences));
+
+        let kept_ranges_max = match transaction.owner {
+            TransactionOwner::Producer(owner) if self.producers.name(owner).is_some() => OWNER_ABORTS_MAX,
+            _ => RECENT_ABORTS_MAX,
+        };
+        for &producer in &producers {
+            let new_ranges_max = RANGES_PER_ABORT_MAX.div_ceil(producers.len());
+            cpu_cost::charge_units(8);
+            self.producers
+                .update_producer(producer, |it| it.abort_staged(Some(id), new_ranges_max, kept_ranges_max));
         }
         Some(transaction)
     }

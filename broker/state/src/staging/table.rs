@@ -1,20 +1,17 @@
 //! The table of staged transactions.
 
-use std::ops::{Range, RangeInclusive};
+use std::ops::RangeInclusive;
 
 use imbl::{OrdMap, OrdSet};
 use sequor_protocol::{
-    BatchLocation, Epoch, Offset, ProducerId, Sequence, TopicId, TransactionError, TransactionId,
-    TransactionOwner, batch::Batch, stored_batch,
+    BatchLocation, Epoch, Offset, ProducerId, TopicId, TransactionError, TransactionId, TransactionOwner,
+    batch::Batch, stored_batch,
 };
 use sequor_wal::Index;
 use serde::{Deserialize, Serialize};
 
 use super::{filter_counts::FilterCounts, hashed_map::HashedMap};
 use crate::{append::batch_chain::BatchChain, state_hash::StateHash};
-
-/// Maximum length of [`StagedTransaction::owner_sequences`]. Each other write between two batches starts a range.
-const SEQUENCE_RANGES_MAX: usize = 256;
 
 /// A transaction that is open, or that has failed and is not aborted yet.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -35,19 +32,9 @@ pub struct StagedTransaction {
     pub bytes: u64,
     /// Number of runs.
     pub run_count: u32,
-    /// If the owner is a producer: the sequence numbers of the batches.
-    pub(crate) owner_sequences: Vec<Range<Sequence>>,
 }
 
 impl StagedTransaction {
-    fn add_owner_sequences(&mut self, sequences: Range<Sequence>) {
-        if let Some(last) = self.owner_sequences.last_mut().filter(|last| last.end == sequences.start) {
-            last.end = sequences.end;
-        } else if self.owner_sequences.len() < SEQUENCE_RANGES_MAX {
-            self.owner_sequences.push(sequences);
-        }
-    }
-
     fn deadline_ms(&self) -> u64 {
         self.began_at_ms.saturating_add(self.timeout_ms)
     }
@@ -294,7 +281,6 @@ impl StagingTable {
             record_count: 0,
             bytes: 0,
             run_count: 0,
-            owner_sequences: Vec::new(),
         });
     }
 
@@ -312,7 +298,6 @@ impl StagingTable {
         slot: BatchSlot,
         source: RecordSource,
         batch: Run,
-        sequences: Range<Sequence>,
         filter_counts: FilterCounts,
     ) {
         let id = slot.run_id.transaction;
@@ -320,9 +305,6 @@ impl StagingTable {
         transaction.record_count += u64::from(batch.record_count);
         transaction.bytes += batch.stored_bytes();
         transaction.run_count += u32::from(slot.run.is_none());
-        if transaction.owner == TransactionOwner::Producer(source.producer) {
-            transaction.add_owner_sequences(sequences);
-        }
         self.transactions.insert(id, transaction);
 
         let record_count = slot.earlier_record_count() + u64::from(batch.record_count);
@@ -351,7 +333,6 @@ impl StagingTable {
             record_count: 0,
             bytes: 0,
             run_count: 0,
-            owner_sequences: Vec::new(),
             ..removed
         });
     }

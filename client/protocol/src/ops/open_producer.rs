@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use super::Rpc;
 use crate::{
-    Epoch, Instance, Offset, ProducerId, Rejection, Sequence, StreamKind, byte_array_serde,
+    Epoch, Instance, Offset, ProducerId, Rejection, Sequence, SequenceOutcome, StreamKind, byte_array_serde,
     limits::check_producer_name,
 };
 
@@ -48,8 +48,11 @@ pub struct ProducerInfo {
     pub batches: Vec<BatchMetadata>,
     /// The most recent half-open ranges of aborted sequence numbers, oldest first.
     pub aborted: Vec<(Sequence, Sequence)>,
-    /// Total number of aborted sequence numbers.
+    /// Total number of sequence numbers that are known to be aborted.
     pub aborted_count: u64,
+    /// A half-open range that includes all sequence numbers that are [staged](SequenceOutcome::Staged) or
+    /// [unknown](SequenceOutcome::Unknown), if there are any. Others in the range may be written or aborted.
+    pub in_doubt: Option<(Sequence, Sequence)>,
     /// Whether the name is retired, so that it accepts no more writes.
     pub retired: bool,
     /// The annotation of the name. Empty if there is none.
@@ -63,11 +66,13 @@ pub struct BatchMetadata {
     pub first: Sequence,
     /// Number of records.
     pub count: u32,
-    /// The offset of the first record. For a staged batch, it is a lower bound, and the batch may have been aborted.
+    /// The offset of the first record. For a staged batch, it is only a lower bound.
     pub offset: Offset,
     /// The epoch that wrote the batch.
     pub epoch: Epoch,
     /// The digest of the records.
     #[serde(with = "byte_array_serde")]
     pub digest: [u8; 16],
+    /// The outcome of the first record, which the others share. Only a staged batch can be other than committed.
+    pub outcome: SequenceOutcome,
 }

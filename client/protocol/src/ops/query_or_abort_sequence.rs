@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::Rpc;
-use crate::{Epoch, Offset, ProducerId, Rejection, Sequence, StreamKind};
+use crate::{Epoch, Offset, ProducerId, Rejection, Sequence, StreamKind, TransactionId};
 
 /// Looks up the outcome of a sequence number, and optionally aborts it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -45,6 +45,15 @@ pub enum SequenceOutcome {
     },
     /// The sequence number was aborted, and can never be written.
     Aborted,
-    /// The sequence number is neither committed nor aborted. An in-flight request may still write it.
+    /// The sequence number is unused. An in-flight request may still write it.
     Unwritten,
+    /// The record is staged in an open transaction. It becomes committed or aborted when that transaction ends. An
+    /// abort of the sequence number does not end it.
+    Staged {
+        /// The id of the transaction.
+        transaction: TransactionId,
+    },
+    /// The sequence number is used, but the brokers cannot tell whether a record with it is committed. They keep a
+    /// bounded history of the sequence numbers of staged transactions, which this producer has exceeded.
+    Unknown,
 }

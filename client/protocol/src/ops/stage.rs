@@ -12,7 +12,7 @@ use crate::{
 /// Logs a batch as part of a staged transaction, without giving it offsets.
 ///
 /// ACLs, fences, quotas and deduplication apply as for an append, and the batch creates its topic like one. Its
-/// sequence numbers stay used if the transaction is aborted. If a named producer owns it, they become aborted.
+/// sequence numbers become committed if the transaction commits, and aborted if it ends in any other way.
 ///
 /// The offsets in the response are lower bounds: the current end of the log or topic, plus the records that this
 /// producer has staged for the topic before. A retry gets the same ones.

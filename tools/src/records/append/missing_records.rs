@@ -212,6 +212,13 @@ impl WrittenRecords {
     }
 }
 
+/// Returns whether the producer's listed aborted ranges have all of its used sequence numbers that are not committed.
+/// Otherwise [`WrittenRecords::trimmed_count`] may include records that were never written.
+pub(super) fn lists_all_uncommitted(producer_info: &ProducerInfo) -> bool {
+    let listed_count: u64 = producer_info.aborted.iter().map(|(first, end)| end.0 - first.0).sum();
+    listed_count == producer_info.aborted_count && producer_info.in_doubt.is_none()
+}
+
 /// Returns the advice for a user whose input cannot be compared, because the records were trimmed.
 pub(super) fn trimmed_input_hint(word: &str) -> String {
     format!(

@@ -68,7 +68,7 @@ use tokio::{
 
 use self::{
     conditional::ExpectedOffset,
-    missing_records::{WrittenRecords, trimmed_input_hint},
+    missing_records::{WrittenRecords, lists_all_uncommitted, trimmed_input_hint},
 };
 use crate::records::{
     acks::{AckOutputFormat, AckTracker, AppendInvocation, AppendMode, InFlightBatch},
@@ -556,6 +556,13 @@ async fn check_input_and_open_producer<R: AsyncBufRead + Unpin>(
         let trimmed_max = client.bounds(args.topic.as_deref()).await?.first.0;
         match written_records.trimmed_count(producer.initial_state()).min(trimmed_max) {
             0 => written_records.verify_input_overlaps_log(input_records, name).await?,
+            _ if !lists_all_uncommitted(producer.initial_state()) => {
+                return Err(CliExitCode::Precondition.with_message(format!(
+                    "the first records of producer {name:?} are not in the log, and the brokers cannot tell which of \
+                     them were trimmed and which were aborted. Nothing was written. {}",
+trimmed_input_hint(record_noun)
+                )));
+            }
             trimmed => written_records.skip_trimmed_input_records(input_records, trimmed, name).await?,
         }
         return Ok(PreparedAppend {
@@ -637,7 +644,10 @@ impl ResumeCheck<'_> {
 
         if let (Some(written), Some(history)) = (&mut self.written_records, &mut self.written_record_reader) {
             written.read_new_records(history, producer_info).await?;
-            if written.read_count() > 0 || written.trimmed_count(producer_info) == 0 {
+            if written.read_count() > 0
+                || written.trimmed_count(producer_info) == 0
+                || !lists_all_uncommitted(producer_info)
+            {
                 return Ok(());
             }
             // All of the producer's records were trimmed, but the brokers still have the digests of its newest batches.

@@ -125,6 +125,21 @@ async fn delayed_batches_do_not_join_the_next_transaction() {
 }
 
 #[test]
+async fn uncommitted_batch_is_not_acknowledged_as_a_duplicate() {
+    let (_cluster, gateway, _) = start().await;
+    let mut producer = Producer::start(&gateway, "tx").await;
+    // The first batch leaves the deduplication window.
+    for _ in 0..8 {
+        producer.send("t", "x").await.unwrap();
+    }
+
+    let first = (producer.producer_id.0, producer.epoch, 0);
+    assert_eq!(producer.kafka.produce("t", first, &["x"]).await, Err(OutOfOrderSequenceNumber));
+    producer.end(ABORT).await.unwrap();
+    assert_eq!(producer.kafka.produce("t", first, &["x"]).await, Err(OutOfOrderSequenceNumber));
+}
+
+#[test]
 async fn delayed_init_does_not_abort_the_transaction_of_its_retry() {
     let (_cluster, gateway, native) = start().await;
     let mut old = Producer::new(KafkaClient::connect(&gateway).await, "tx");

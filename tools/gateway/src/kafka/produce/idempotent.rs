@@ -242,6 +242,8 @@ fn is_out_of_order(rejection: &Rejection) -> bool {
         Rejection::SequenceGap { .. }
             | Rejection::PartlyCommitted { .. }
             | Rejection::SequenceReused { .. }
+            | Rejection::SequenceInDoubt { .. }
+            | Rejection::Aborted { .. }
             | Rejection::AlreadyCommitted { .. }
     )
 }
@@ -270,7 +272,7 @@ pub(super) async fn reload_producer_and_append(
 
         let code = match rejection {
             // Clients treat this code as a success without an offset. Any other code makes them resend the batch.
-            // A staged batch may have been aborted.
+            // A batch that an earlier transaction has committed is not part of this one.
             Rejection::AlreadyCommitted { .. } if staging.is_none() => ResponseError::DuplicateSequenceNumber,
             _ if is_out_of_order(&rejection) => ResponseError::OutOfOrderSequenceNumber,
             _ if is_stale_producer_state(&rejection) => continue,
