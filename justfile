@@ -3,6 +3,7 @@
 set shell := ["bash", "-uo", "pipefail", "-c"]
 
 programs := quote(env('CARGO_TARGET_DIR', 'target') / 'debug')
+sim_programs := quote(env('CARGO_TARGET_DIR', 'target') / 'sim')
 cargo_with_bugs := 'RUSTC_WORKSPACE_WRAPPER="$PWD/tools/scripts/with-bugs.sh" cargo'
 
 _list:
@@ -249,6 +250,12 @@ debezium: build
 long-tests *arguments:
     SEQUOR_TEST_ROUNDS=20 SEQUOR_TEST_WEEKS=22 PROPTEST_CASES=512 {{ quote(just_executable()) }} test {{ arguments }}
     SEQUOR_TEST_SEEDS=0..100 {{ quote(just_executable()) }} test client_outages
+
+# Like `simulate`, in an optimised build with overflow checks and debug assertions
+[group('slow')]
+long-simulation factor='100' start='0':
+    cargo build --locked --profile sim -p sequor-lab
+    {{ quote(just_executable()) }} --no-deps programs={{ quote(sim_programs) }} simulate {{ factor }} {{ start }}
 
 # Check that the simulator finds every injected bug
 [group('slow')]

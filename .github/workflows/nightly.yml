@@ -15,7 +15,7 @@ jobs:
       matrix:
         include:
           - name: new-seeds
-            recipes: simulate 100 ${{ github.run_number }}0000
+            recipes: long-simulation 100 ${{ github.run_number }}0000
           - name: injected-bugs
             recipes: all-injected-bugs
           - name: long-tests

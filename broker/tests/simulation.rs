@@ -3,7 +3,7 @@
 //!
 //! By default only a few seeds run, because tests are not optimised. CI runs hundreds with `sequor-lab simulate`.
 //! `SEQUOR_SEEDS=17..18` runs seed 17 alone. `SEQUOR_SEEDS=0..20000` takes a whole night, and is better run with
-//! `--release`.
+//! `--profile sim`.
 
 use std::{ops::Range, thread, time::Instant};
 

@@ -21,7 +21,7 @@ Options:
   --list          list the bugs
   --help          print this help
 
-The logs of all runs are kept in hunt/release/bugs in the target directory.
+The logs of all runs are kept in hunt/sim/bugs in the target directory.
 
 Examples:
   tools/scripts/hunt.sh                                      all bugs
@@ -53,14 +53,14 @@ done
 [ ${#named[@]} -gt 0 ] || mapfile -t named < <(list_bugs)
 
 cd "$root"
-# A target directory of its own keeps the injected bugs out of target/release.
+# A target directory of its own keeps the injected bugs out of target/sim.
 export CARGO_TARGET_DIR=${CARGO_TARGET_DIR:-target}/hunt
-built=$CARGO_TARGET_DIR/release
+built=$CARGO_TARGET_DIR/sim
 logs=$built/bugs
 mkdir -p "$logs"
 
 RUSTC_WORKSPACE_WRAPPER=$PWD/tools/scripts/with-bugs.sh \
-    cargo build --locked --quiet --release -p sequor-lab >&2 || exit 2
+    cargo build --locked --quiet --profile sim -p sequor-lab >&2 || exit 2
 
 # Runs bug $1 from start seed $2. Prints the number of seeds needed to find it, or nothing. The log keeps the violation.
 hunt() {

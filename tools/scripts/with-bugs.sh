@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # A rustc wrapper that compiles sequor's crates with the injected bugs: see docs/testing.md.
 #
-#   RUSTC_WORKSPACE_WRAPPER=$PWD/tools/scripts/with-bugs.sh cargo build --release -p sequor-lab
-#   SEQUOR_BUG=TwoVotes target/release/sequor-lab simulate --seeds 10000
+#   RUSTC_WORKSPACE_WRAPPER=$PWD/tools/scripts/with-bugs.sh cargo build --profile sim -p sequor-lab
+#   SEQUOR_BUG=TwoVotes target/sim/sequor-lab simulate --seeds 10000
 # Uses bash, because other shells may drop variables with a hyphen in their name, such as CARGO_BIN_EXE_sequor-lab.
 exec "$@" --cfg sequor_bugs
