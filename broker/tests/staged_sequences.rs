@@ -80,6 +80,7 @@ impl Fixture {
             self.cluster.call(ResolveRequest { abort: true, ..resolve }.into()),
             Response::Resolve(outcome)
         );
+        self.cluster.core(1).check_invariants();
 
         let info = self.state().producers().describe_by_id(resolve.producer).unwrap();
         assert!(

@@ -53,6 +53,7 @@ mod driver_interface;
 mod follower_reads;
 mod halt_reason;
 mod idle_detection;
+mod invariants;
 mod leader;
 mod membership;
 mod panic_counts;

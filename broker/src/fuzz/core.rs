@@ -204,6 +204,7 @@ impl CoreHarness {
 
     /// Checks that committed entries are neither lost nor changed.
     fn check_invariants(&mut self) {
+        self.core.check_invariants();
         let log = self.core.log();
         let known = self.committed_entries.len() as u64;
         assert!(self.core.applied_index() >= known, "the applied index never decreases");

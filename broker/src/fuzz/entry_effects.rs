@@ -16,6 +16,7 @@ const LOG_TIME_MAX_MS: u64 = 1 << 48;
 pub fn effects(data: &[u8]) {
     let mut machine = StateMachine::new(&initial_config());
     let mut rest = data;
+    let mut placed_transactions = Vec::new();
     while let Some((length, after)) = rest.split_first_chunk::<2>() {
         let entry;
         (entry, rest) = after.split_at(usize::from(u16::from_le_bytes(*length)).min(after.len()));
@@ -23,6 +24,15 @@ pub fn effects(data: &[u8]) {
             Ok((header, effects)) => {
                 check_round_trip(header, &effects);
                 apply_entry(&mut machine, header, &effects);
+
+                // Unlike a leader, the input can place the runs of a transaction without ending it.
+                placed_transactions.extend(effects.iter().filter_map(|effect| match effect {
+                    EntryEffect::Placement(placed) => Some(placed.op.run_id().transaction),
+                    _ => None,
+                }));
+                if placed_transactions.iter().all(|id| machine.staging().get(*id).is_none()) {
+                    machine.check_invariants();
+                }
             }
             Err(error) => assert!(!error.to_string().is_empty()),
         }

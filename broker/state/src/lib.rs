@@ -30,6 +30,7 @@ pub mod cluster;
 pub mod cpu_cost;
 pub mod entry_effects;
 pub mod feature_level;
+mod invariants;
 pub mod keys;
 pub mod leases;
 pub mod ops;

@@ -1,6 +1,9 @@
 //! An incremental hash of the state machine, used to detect divergence between brokers.
 
-use std::ops::{AddAssign, SubAssign};
+use std::{
+    iter::Sum,
+    ops::{AddAssign, SubAssign},
+};
 
 use serde::Serialize;
 use xxhash_rust::xxh3::xxh3_64;
@@ -32,6 +35,12 @@ impl StateHash {
 impl AddAssign for StateHash {
     fn add_assign(&mut self, other: Self) {
         self.0 = self.0.wrapping_add(other.0);
+    }
+}
+
+impl Sum for StateHash {
+    fn sum<I: Iterator<Item = Self>>(hashes: I) -> Self {
+        Self(hashes.fold(0, |sum, hash| sum.wrapping_add(hash.0)))
     }
 }
 

@@ -8,7 +8,7 @@ use crate::KeyRange;
 
 /// A set of disjoint, half-open key ranges, as a map from each start key to its exclusive end (`None` is unbounded).
 /// Overlapping and adjacent ranges are merged.
-#[derive(Debug, Default)]
+#[derive(Debug, Default, PartialEq, Eq)]
 pub struct KeyRanges(BTreeMap<Bytes, Option<Bytes>>);
 
 impl KeyRanges {

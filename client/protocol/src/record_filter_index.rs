@@ -20,7 +20,7 @@ const END_OF_NAME: &[u8] = &[0xff];
 /// An index of filters that matches a batch against all of them at once. Each filter has a unique `Id`.
 ///
 /// Invariant: no map or set within the index has an empty value.
-#[derive(Debug)]
+#[derive(Debug, PartialEq, Eq)]
 pub struct FilterSet<Id = usize> {
     /// The keys are those of [`topic_name_prefix`].
     by_topic: BTreeMap<Vec<u8>, FiltersByProducer<Id>>,
@@ -39,7 +39,7 @@ struct Candidate<'a, Id> {
 }
 
 /// The filters with the same producer pattern, indexed by key prefix.
-#[derive(Debug)]
+#[derive(Debug, PartialEq, Eq)]
 struct FiltersByKeyPrefix<Id> {
     without_key_prefix: FiltersByPartition<Id>,
     by_key_prefix: BTreeMap<Vec<u8>, FiltersByPartition<Id>>,

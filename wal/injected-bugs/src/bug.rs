@@ -123,6 +123,10 @@ define_bugs! {
     StagedSequencesNotAborted,
     /// A staged batch counts as committed once it has left the deduplication window.
     StagedResolvedAsCommitted,
+    /// The index of owners keeps a transaction that has ended. Only `check_invariants` notices that.
+    StagedOwnerStaysIndexed,
+    /// The size of the request queue still counts a byte of each served request. Only `check_invariants` notices that.
+    QueueSizeLeaks,
     /// The leader expires a transaction before its timeout.
     StagedExpiryEarly,
     /// The leader expires no transaction.

@@ -18,6 +18,9 @@
 //! * *persistence*: a restarted broker has every synced entry and every synced vote, whatever happened to the broker
 //!   and its disk.
 //!
+//! Periodically, and at the end, each broker also recomputes its counters and indexes
+//! ([`BrokerCore::check_invariants`]).
+//!
 //! After the last fault, the cluster must be healthy again within ten election timeouts. At the end, all brokers must
 //! have the same state. The [`HistoryRecorder`](crate::client::history_recorder::HistoryRecorder) checks the
 //! responses to clients and the contents of the logs.
@@ -26,7 +29,10 @@ use std::{collections::BTreeMap, fmt};
 
 use bytes::Bytes;
 use sequor_broker::core::BrokerCore;
-use sequor_state::cluster::{initial_state::InitialClusterConfig, members::ClusterMembership};
+use sequor_state::{
+    cluster::{initial_state::InitialClusterConfig, members::ClusterMembership},
+    cpu_cost::CostMeter,
+};
 use sequor_wal::{EntryId, Index, Log, Term, Vote};
 
 use super::membership_history::MembershipLog;
@@ -83,12 +89,19 @@ const DISK_CHECK_INTERVAL: Index = 256;
 const INITIAL_DISK_CHECKS: u64 = 32;
 /// The checker compares the brokers' states at each applied index that is a multiple of this interval.
 const STATE_CHECK_INTERVAL: Index = 16;
+/// A broker recomputes its counters and indexes after this many events, plus one for each
+/// [`RECOMPUTE_UNITS_PER_EVENT`] that its last recomputation took. The share of the run time thus does not grow with
+/// the state.
+const RECOMPUTE_INTERVAL_EVENTS: u64 = 64;
+/// The CPU work units that recomputations may take per event.
+const RECOMPUTE_UNITS_PER_EVENT: u64 = 4;
 
 /// The applied index and last index of a broker at the previous check.
 #[derive(Debug, Default)]
 struct BrokerProgress {
     applied_index: Index,
     last_index: Index,
+    events_until_recompute: u64,
 }
 
 impl InvariantChecker {
@@ -134,6 +147,14 @@ impl InvariantChecker {
         }
 
         let progress = self.progress_by_broker.entry(id).or_default();
+        if progress.events_until_recompute == 0 {
+            let meter = CostMeter::start();
+            core.check_invariants();
+            progress.events_until_recompute =
+                RECOMPUTE_INTERVAL_EVENTS + meter.units_used() / RECOMPUTE_UNITS_PER_EVENT;
+        }
+        progress.events_until_recompute -= 1;
+
         let last = core.log().last_index();
         if last < progress.last_index {
             coverage.record("log truncated on conflict");
@@ -264,7 +285,14 @@ impl InvariantChecker {
         let last_index = core.log().last_index();
         if self
             .progress_by_broker
-            .insert(id, BrokerProgress { applied_index: core.log().first_index() - 1, last_index })
+            .insert(
+                id,
+                BrokerProgress {
+                    applied_index: core.log().first_index() - 1,
+                    last_index,
+                    events_until_recompute: 0,
+                },
+            )
             .is_some_and(|progress| last_index < progress.last_index)
         {
             coverage.record("unsynced entries lost");
@@ -300,6 +328,7 @@ impl InvariantChecker {
 
     /// Checks that all brokers have the same state. Call this once the cluster is quiescent.
     pub(crate) fn check_states_equal(&self, cores: &[&BrokerCore]) -> Result<(), InvariantViolation> {
+        cores.iter().for_each(|core| core.check_invariants());
         if let Some(follower) = cores.iter().flat_map(|core| core.diverged_followers()).next() {
             return violation_error(format!("the leader reports {follower:?}"));
         }

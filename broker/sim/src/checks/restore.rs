@@ -130,6 +130,7 @@ pub(crate) fn restore_and_reopen(
     }
 
     let state = start.state();
+    state.check_invariants();
     for value in state.kv().value_locations().0 {
         let data = log.entry(value.entry_index)?.data;
         if crc32fast::hash(&data[value.byte_offset as usize..][..value.value_bytes as usize]) != value.crc {

@@ -161,6 +161,8 @@ impl SingleNodeBroker {
 
     /// Restarts the broker from its newest checkpoint.
     pub(super) fn restart(&mut self) {
+        // A restart rebuilds the indexes, and would hide a wrong one.
+        self.core.check_invariants();
         self.core = start_core(&self.disk, self.now);
         self.become_leader();
     }

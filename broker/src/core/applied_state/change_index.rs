@@ -179,6 +179,19 @@ impl ChangeIndex {
     fn relocated_copy_position(&self, revision: u64) -> usize {
         self.relocated_copies.partition_point(|copy| copy.revisions.end <= revision)
     }
+
+    /// Asserts that the copies ascend, and omit only compacted revisions.
+    pub(super) fn check_invariants(&self, kv: &KvView, applied_index: Index) {
+        self.original_change_bytes.check_invariants(applied_index);
+        let mut end = 0;
+        for copy @ CopiedRevisions { revisions, .. } in &self.relocated_copies {
+            assert!(end <= revisions.start && !revisions.is_empty(), "{copy:?} is out of order");
+            assert!(revisions.start <= end.max(kv.oldest_revision().0 + 1), "a gap precedes {copy:?}");
+            assert!(copy.copy_entry_index <= applied_index, "{copy:?} is not applied");
+            end = revisions.end;
+        }
+        assert!(end <= kv.revision().0 + 1, "only applied changes are relocated");
+    }
 }
 
 #[cfg(test)]

@@ -299,6 +299,12 @@ impl AppliedState {
     pub(in crate::core) fn clear_producers(&mut self) {
         self.machine.clear_producers();
     }
+
+    /// Checks the state machine and the indexes into the log.
+    pub(in crate::core) fn check_invariants(&self) {
+        self.machine.check_invariants();
+        self.indexes.check_invariants(&self.machine, self.applied_index);
+    }
 }
 
 type DecodedEffect = Result<EntryEffect, HaltReason>;

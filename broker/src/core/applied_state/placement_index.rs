@@ -65,6 +65,13 @@ impl PlacementIndex {
     pub(super) fn trim_before(&mut self, index: Index) {
         self.marks.drain(..self.marks.partition_point(|mark| mark.first_index < index));
     }
+
+    /// Asserts that the marks ascend, and end within the applied state.
+    pub(super) fn check_invariants(&self, end_offset: Offset, applied_index: Index) {
+        let ascends = |a: &Mark, b: &Mark| a.end_offset < b.end_offset && a.first_index < b.first_index;
+        let is_applied = |mark: &Mark| mark.first_index <= applied_index && mark.end_offset <= end_offset;
+        assert!(self.marks.is_sorted_by(ascends) && self.marks.iter().all(is_applied), "invalid {self:?}");
+    }
 }
 
 #[cfg(test)]

@@ -64,6 +64,15 @@ impl RecordTimes {
     fn mark_position_of(&self, index: Index) -> usize {
         self.marks.partition_point(|mark| mark.index <= index).saturating_sub(1)
     }
+
+    /// Asserts that the marks ascend, and end within the applied state.
+    pub(super) fn check_invariants(&self, end_offset: Offset, applied_index: Index) {
+        let ascends = |a: &TimeMark, b: &TimeMark| {
+            a.interval_end_ms < b.interval_end_ms && a.index < b.index && a.start_offset <= b.start_offset
+        };
+        let is_applied = |mark: &TimeMark| mark.index <= applied_index && mark.start_offset <= end_offset;
+        assert!(self.marks.is_sorted_by(ascends) && self.marks.iter().all(is_applied), "invalid {self:?}");
+    }
 }
 
 #[cfg(test)]

@@ -72,6 +72,16 @@ impl LogIndexes {
         inject_bug!(CommittedBatchesNotRetained, return Some(appended));
         Some(self.placements.first_staged_index(first).map_or(appended, |staged| staged.min(appended)))
     }
+
+    /// Asserts that each index is ordered, and ends within the applied state.
+    pub(super) fn check_invariants(&self, state: &StateMachine, applied_index: Index) {
+        self.offset_index.check_invariants(state.end_offset().0, applied_index);
+        self.revision_index.check_invariants(state.kv().revision().0 + 1, applied_index);
+        self.relocated_bytes.check_invariants(applied_index);
+        self.record_times.check_invariants(state.end_offset(), applied_index);
+        self.changes.check_invariants(state.kv(), applied_index);
+        self.placements.check_invariants(state.end_offset(), applied_index);
+    }
 }
 
 /// A sparse index into the log. Each mark pairs the first offset (or revision) of an entry with the entry's Raft index.
@@ -141,6 +151,12 @@ impl SparseIndex {
         let after = self.marks.partition_point(|&(first, _)| first <= number);
         after.checked_sub(1).map_or(1, |at| self.marks[at].1)
     }
+
+    /// Asserts that the marks ascend, and are below the number `end` and at most at `applied_index`.
+    fn check_invariants(&self, end: u64, applied_index: Index) {
+        let marks = self.marks.iter().copied().chain([(end, applied_index + 1)]);
+        assert!(marks.is_sorted_by(|a, b| a.0 < b.0 && a.1 < b.1), "the marks ascend up to {end}: {self:?}");
+    }
 }
 
 /// Counts the bytes of one kind of data in the log, such as relocated data.
@@ -179,6 +195,11 @@ impl ByteCounter {
     /// Returns how many bytes of the data the entries from `index` on have, to within [`BYTES_PER_MARK`].
     pub(super) fn bytes_since(&self, index: Index) -> u64 {
         self.running_totals.next_marked_number(index).map_or(0, |before| self.total_bytes - before)
+    }
+
+    /// Asserts that the running totals ascend up to the total.
+    pub(super) fn check_invariants(&self, applied_index: Index) {
+        self.running_totals.check_invariants(self.total_bytes, applied_index);
     }
 }
 

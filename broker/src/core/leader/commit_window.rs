@@ -114,6 +114,12 @@ impl CommitWindow {
             }
         }
     }
+
+    /// Recomputes the uncommitted bytes.
+    pub(super) fn check_invariants(&self) {
+        let bytes: usize = self.uncommitted_proposals.iter().map(|proposal| proposal.bytes).sum();
+        assert_eq!(self.uncommitted_bytes, bytes, "the size of the uncommitted entries");
+    }
 }
 
 #[cfg(test)]

@@ -67,6 +67,17 @@ impl<T> FairQueue<T> {
         }
         Some(item)
     }
+
+    pub(super) fn iter(&self) -> impl Iterator<Item = &T> {
+        self.items.values().map(|(_, item)| item)
+    }
+
+    /// Recomputes the last position of each stream.
+    pub(super) fn check_invariants(&self) {
+        let mut last_positions = BTreeMap::new();
+        last_positions.extend(self.items.iter().map(|(position, (stream, _))| (*stream, *position)));
+        assert_eq!(self.last_position_by_stream, last_positions, "the last positions of the streams");
+    }
 }
 
 #[cfg(test)]

@@ -221,6 +221,18 @@ impl PendingResponses {
             std::mem::take(&mut self.read_index_rounds).into_iter().flat_map(|round| round.responses);
         leadership_lost_responses(entries.chain(proofs).collect(), leader).collect()
     }
+
+    /// Asserts that no response waits for an applied entry, and that the ReadIndex rounds are confirmed in order.
+    pub(in crate::core) fn check_invariants(&self, applied_index: Index) {
+        assert!(
+            self.awaiting_commit.keys().all(|index| *index > applied_index),
+            "applied entries have no waiters"
+        );
+        let is_ordered = |a: &&ReadIndexRound, b: &&ReadIndexRound| {
+            a.number < b.number && (a.is_confirmed || !b.is_confirmed)
+        };
+        assert!(self.read_index_rounds.iter().is_sorted_by(is_ordered), "the ReadIndex rounds are in order");
+    }
 }
 
 /// The responses that can be sent because their entries are now committed.

@@ -247,6 +247,15 @@ impl Proposer {
             self.session_deadlines.update_remaining_ttls(listing, machine.sessions(), log_time_ms);
         }
     }
+
+    /// Checks the commit window, the session deadlines, and the views of the entries after `applied_index`.
+    pub(in crate::core) fn check_invariants(&self, applied_index: Index) {
+        self.window.check_invariants();
+        let Some(head) = &self.speculative else { return };
+        self.session_deadlines.check_invariants(head.machine.sessions());
+        let indexes = head.unapplied_kv_views.iter().map(|(index, _)| *index);
+        assert!(indexes.eq(applied_index + 1..=head.index), "each unapplied entry has a view of the keys");
+    }
 }
 
 fn update_proposal_counters(counters: &mut BrokerCounters, effects: &[EntryEffect]) {

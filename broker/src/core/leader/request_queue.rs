@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
+use sequor_injected_bugs::inject_bug;
 use sequor_protocol::{ProducerId, ReadConsistency, Rejection, Request, Token};
 use sequor_state::{ops::Operation, state_machine::StateMachine};
 
@@ -162,6 +163,7 @@ impl RequestQueue {
     pub(in crate::core) fn pop(&mut self) -> Option<QueuedRequest> {
         let request = self.ready.pop_front()?;
         self.total_bytes -= request.request.queued_bytes();
+        inject_bug!(QueueSizeLeaks, self.total_bytes += 1);
         self.ready_bytes -= request.request.data_bytes();
         Some(request)
     }
@@ -238,5 +240,16 @@ impl RequestQueue {
             }
             DecodedRequest::Read(_) => 0,
         })
+    }
+
+    /// Recomputes the sizes of the queue.
+    pub(in crate::core) fn check_invariants(&self) {
+        self.throttled.check_invariants();
+        let ready_bytes: usize = self.ready.iter().map(|it| it.request.data_bytes()).sum();
+        assert_eq!(self.ready_bytes, ready_bytes, "the size of the ready requests");
+        let all =
+            self.ready.iter().chain(self.throttled.iter()).chain(self.parked_by_producer.values().flatten());
+        let total_bytes: usize = all.map(|it| it.request.queued_bytes()).sum();
+        assert_eq!(self.total_bytes, total_bytes, "the size of the queued requests");
     }
 }

@@ -111,4 +111,24 @@ impl TrackedDeadlines {
             }
         }
     }
+
+    /// Recomputes the index, and asserts that each tracked session has a deadline or will be extended.
+    pub(super) fn check_invariants(&self, sessions: &SessionTable) {
+        let by_deadline: BTreeSet<_> =
+            self.deadline_ms_by_session.iter().map(|(id, ms)| (*ms, *id)).collect();
+        assert_eq!(self.sessions_by_deadline, by_deadline, "the index of session deadlines");
+        for id in self.deadline_ms_by_session.keys() {
+            assert!(
+                sessions.tracked_ttl_ms(*id).is_some(),
+                "session {id} has a deadline, but is not tracked"
+            );
+        }
+        for id in sessions.tracked_ids_from(ProducerId(0)) {
+            let is_inherited = self.next_session_to_extend.is_some_and(|next| next <= id);
+            assert!(
+                is_inherited || self.deadline_ms_by_session.contains_key(&id),
+                "session {id} never expires"
+            );
+        }
+    }
 }

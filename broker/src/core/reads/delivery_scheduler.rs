@@ -4,7 +4,7 @@
 //! (`follower_reads.rs`). The broker prepares at most [`DELIVERIES_AHEAD_MAX`] unconsumed deliveries per reader, so a
 //! slow reader costs little memory and does not delay the others.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use sequor_injected_bugs::inject_bug;
 use sequor_protocol::{BatchPosition, KeyRange, KeyRanges, Offset, RequestId};
@@ -410,5 +410,26 @@ impl ReaderRegistry {
 
         self.readers.insert(key, reader);
         self.schedule_delivery(key);
+    }
+
+    /// Recomputes the delivery queue and the indexes of the idle readers.
+    pub(super) fn check_invariants(&self) {
+        let queued: BTreeSet<_> = self.delivery_queue.iter().copied().collect();
+        let mut subscriptions = SubscriptionIndex::default();
+        let mut watchers = WatchIndex::default();
+        for (&id, reader) in &self.readers {
+            assert_eq!(
+                queued.contains(&id),
+                reader.state == ReaderState::Due,
+                "whether {reader:?} is queued"
+            );
+            match (reader.state, &reader.source) {
+                (ReaderState::Idle, ReaderSource::Log(subscription)) => subscriptions.add(id, subscription),
+                (ReaderState::Idle, ReaderSource::Keys(watcher)) => watchers.add(id, watcher.keys().clone()),
+                _ => {}
+            }
+        }
+        assert_eq!(self.idle_subscription_index, subscriptions, "the index of idle subscriptions");
+        assert_eq!(self.idle_watcher_index, watchers, "the index of idle watchers");
     }
 }

@@ -337,4 +337,10 @@ impl ReadService {
         self.queue.remove_stream(stream);
         self.readers.remove_stream(stream);
     }
+
+    /// Checks the queue of reads and the indexes of the readers.
+    pub(super) fn check_invariants(&self) {
+        self.queue.check_invariants();
+        self.readers.check_invariants();
+    }
 }

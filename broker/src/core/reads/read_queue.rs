@@ -54,6 +54,14 @@ impl ReadQueue {
             self.round_robin_streams.retain(|other| *other != stream);
         }
     }
+
+    /// Asserts that each stream with reads has exactly one turn.
+    pub(super) fn check_invariants(&self) {
+        let mut streams = Vec::from_iter(&self.round_robin_streams);
+        streams.sort_unstable();
+        assert!(self.by_stream.keys().eq(streams), "each stream with reads has one turn");
+        assert!(!self.by_stream.values().any(VecDeque::is_empty), "each queued stream has a read");
+    }
 }
 
 #[cfg(test)]

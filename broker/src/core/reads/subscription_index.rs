@@ -18,7 +18,7 @@ use super::{Subscription, watch_index::ReaderId};
 ///
 /// Invariant: each subscription is in one of `unfiltered`, `by_topic` and `filtered`, and does not change while it is
 /// there.
-#[derive(Debug, Default)]
+#[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct SubscriptionIndex {
     unfiltered: BTreeSet<ReaderId>,
     /// The subscriptions that each batch of their topic wakes: those that match all records, or wait for an offset.

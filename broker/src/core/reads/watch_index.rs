@@ -22,7 +22,7 @@ pub(super) type ReaderId = (StreamId, RequestId);
 /// Finds the idle watchers that a change affects.
 ///
 /// Invariant: each watcher is stored exactly once.
-#[derive(Debug, Default)]
+#[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct WatchIndex {
     /// The watchers of a single key or a prefix, by that key or prefix.
     by_prefix: BTreeMap<Bytes, BTreeMap<ReaderId, KeyRange>>,

@@ -32,7 +32,10 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     cpu_cost,
-    keys::{evaluated_txn::Commit, kv::KeyWrite},
+    keys::{
+        evaluated_txn::Commit,
+        kv::{KeyWrite, KvView},
+    },
     staging::{
         filter_counts::{FilterCounts, depends_on_records},
         table::Part,
@@ -64,7 +67,7 @@ pub(crate) struct ConsumerGroupTable {
 }
 
 /// Counts the records that have matched a filter since the first group with that filter was registered.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct FilterCounter {
     matching_record_count: u64,
     /// The offset after the last matching record.
@@ -627,6 +630,23 @@ impl ConsumerGroupTable {
             }
         }
         Ok(())
+    }
+
+    /// Recomputes the counters, the index of the filters and the hash. Asserts that each group has its key in `kv`.
+    pub(crate) fn check_invariants(&self, kv: &KvView) {
+        let rebuilt = Self::from_checkpoint(self.to_checkpoint());
+        assert_eq!(self.counters_by_filter, rebuilt.counters_by_filter, "the counters of the groups");
+        assert_eq!(self.filter_set, rebuilt.filter_set, "the index of the groups' filters");
+        assert_eq!(self.state_hash, rebuilt.state_hash, "the hash of the groups");
+        for (key, TrackedGroup { group, progress, .. }) in &self.groups_by_key {
+            assert!(kv.mod_revision(key).is_some(), "group {} has no key", group.name);
+            let matched = self.counters_by_filter[&group.filter].matching_record_count;
+            assert!(
+                progress.processed_record_count <= matched,
+                "group {} is ahead of its filter",
+                group.name
+            );
+        }
     }
 }
 

@@ -150,6 +150,12 @@ impl DedupWindow {
         }
         Arc::get_mut(&mut self.entries).expect("the buffer is not shared")
     }
+
+    /// Asserts the order of the batches, and recomputes their hash.
+    pub(crate) fn check_invariants(&self) {
+        assert!(self.iter().is_sorted_by(|a, b| a.end_sequence() <= b.first_sequence), "the batches ascend");
+        assert_eq!(self.state_hash, self.iter().map(DedupWindowEntry::state_hash).sum(), "the window's hash");
+    }
 }
 
 #[cfg(test)]

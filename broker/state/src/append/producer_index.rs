@@ -15,7 +15,7 @@ pub(crate) type FullChain = (ProducerId, Offset, BatchLocation);
 /// The full chains of all producers. A clone is O(1).
 ///
 /// Invariant: `chains_by_producer` and `producers_by_chain_end` have the same chains.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct ProducerIndex {
     chains_by_producer: OrdMap<(ProducerId, Offset), BatchLocation>,
     producers_by_chain_end: OrdMap<Offset, ProducerId>,
@@ -65,5 +65,10 @@ impl ProducerIndex {
         let mut index = Self::default();
         chains.into_iter().for_each(|chain| index.insert(chain));
         index
+    }
+
+    /// Recomputes the second map and the hash from the chains.
+    pub(crate) fn check_invariants(&self) {
+        assert_eq!(*self, Self::from_checkpoint(self.to_checkpoint()), "the index by producer");
     }
 }

@@ -47,6 +47,7 @@ use super::{
 };
 use crate::{
     keys::evaluated_txn::{Commit, TxnOutcome},
+    staging::table::StagingTable,
     state_hash::{StateHash, split_u128},
 };
 
@@ -643,6 +644,41 @@ impl ProducerEntry {
         self.aborted_ranges_hash += StateHash::of_numbers([first.0, end.0]);
         if let Some(before) = self.aborted_ranges.insert(first, end) {
             self.aborted_ranges_hash -= StateHash::of_numbers([first.0, before.0]);
+        }
+    }
+
+    /// Asserts that the window and the ranges account for the used sequence numbers, and recomputes the hashes.
+    pub(super) fn check_invariants(&self, staging: &StagingTable) {
+        self.dedup_window.check_invariants();
+        self.staged.check_invariants(self.next_sequence, staging);
+        assert!(
+            self.epoch > Epoch(0) && self.epoch_start_sequence <= self.next_sequence,
+            "the epoch has started"
+        );
+        assert_eq!(self.metadata_hash, hash_metadata(&self.name, &self.annotation), "the hash of the name");
+
+        let bounds = self.aborted_ranges.iter().flat_map(|(first, end)| [*first, *end]);
+        assert!(bounds.is_sorted_by(|a, b| a < b), "aborted ranges neither overlap nor touch");
+        assert!(
+            self.aborted_ranges.values().all(|end| *end <= self.next_sequence),
+            "aborted numbers are used"
+        );
+        let hashes = self.aborted_ranges.iter().map(|(first, end)| StateHash::of_numbers([first.0, end.0]));
+        assert_eq!(self.aborted_ranges_hash, hashes.sum(), "the hash of the aborted ranges");
+
+        let next_starts = self.dedup_window.iter().skip(1).map(|slot| slot.first_sequence);
+        for (slot, next) in self.dedup_window.iter().zip(next_starts.chain([self.next_sequence])) {
+            let end = slot.end_sequence();
+            let is_aborted = self.first_aborted_overlap(slot.first_sequence, end).is_some();
+            assert!(!is_aborted || slot.staged_in().is_some(), "{slot:?} is both written and aborted");
+            assert_eq!(
+                slot.epoch == self.epoch,
+                slot.first_sequence >= self.epoch_start_sequence,
+                "{slot:?}"
+            );
+            let is_gap_aborted =
+                || matches!(self.outcome_of_used(end), SequenceOutcome::Aborted | SequenceOutcome::Unknown);
+            assert!(end == next || end < next && is_gap_aborted(), "the window has a gap after {slot:?}");
         }
     }
 }

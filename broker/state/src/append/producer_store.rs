@@ -180,6 +180,22 @@ impl ProducerStore {
         store.active.clone().keys().for_each(|id| store.pack_as_idle(*id));
         (is_indexed && blocks.is_empty()).then_some(store)
     }
+
+    /// Asserts that each producer is stored once, and that the index has exactly the named ones.
+    pub(super) fn check_invariants(&self) {
+        self.packed_idle_producers.check_invariants();
+        self.ids_by_name.check_invariants();
+        for id in self.active.keys() {
+            assert!(self.packed_idle_producers.get(&id.0.to_be_bytes()).is_none(), "{id} is active and idle");
+        }
+
+        let mut named_count = 0;
+        for (id, producer) in self.iter().filter(|(_, producer)| !producer.name.is_empty()) {
+            assert_eq!(self.id_by_name(&producer.name), Some(id), "the index of producer names");
+            named_count += 1;
+        }
+        assert_eq!(self.named_producer_count(), named_count, "the number of producer names");
+    }
 }
 
 #[cfg(test)]

@@ -33,7 +33,9 @@ use super::{
     producer_state::ProducerEntry,
     producer_store::{ProducerStore, ProducerStoreCheckpoint},
 };
-use crate::{keys::evaluated_txn::Commit, pagination::take_page, state_hash::StateHash};
+use crate::{
+    keys::evaluated_txn::Commit, pagination::take_page, state_hash::StateHash, state_machine::StateMachine,
+};
 
 /// The table of all producers and sessions. A clone is O(1), through structural sharing.
 ///
@@ -335,5 +337,23 @@ impl ProducerTable {
     pub(crate) fn unknown_producer_error(&self, id: ProducerId, id_counter: u64) -> Rejection {
         let was_granted = id.0 != 0 && id.0 <= id_counter && self.store.name(id).is_none();
         if was_granted { Rejection::SessionExpired } else { Rejection::UnknownProducer }
+    }
+
+    /// Checks each producer, asserts that the anonymous ones are the sessions of `state`, and recomputes the hash.
+    pub(crate) fn check_invariants(&self, state: &StateMachine) {
+        self.store.check_invariants();
+        self.batch_index.check_invariants();
+
+        let mut state_hash = StateHash::default();
+        let mut session_count = 0;
+        for (id, producer) in self.store.iter() {
+            producer.check_invariants(&state.staging);
+            assert!(state.was_id_assigned(id), "producer {id} is above the id counter");
+            assert_eq!(producer.name.is_empty(), state.sessions.is_alive(id), "whether {id} is a session");
+            session_count += usize::from(producer.name.is_empty());
+            state_hash += producer.state_hash(id);
+        }
+        assert_eq!(state.sessions.len(), session_count, "each session has a producer");
+        assert_eq!(self.state_hash, state_hash, "the hash of the producers");
     }
 }

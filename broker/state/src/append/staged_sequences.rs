@@ -9,7 +9,7 @@ use std::ops::Range;
 use sequor_protocol::{Sequence, SequenceOutcome, TransactionId};
 use serde::{Deserialize, Serialize};
 
-use crate::state_hash::StateHash;
+use crate::{staging::table::StagingTable, state_hash::StateHash};
 
 /// Maximum number of staged ranges of a producer. Each other write between two staged batches starts a range.
 const STAGED_RANGES_MAX: usize = 256;
@@ -110,5 +110,20 @@ impl StagedSequences {
             ]);
         }
         sum
+    }
+
+    /// Asserts that the ranges ascend up to `next_sequence`, and belong to open transactions.
+    pub(super) fn check_invariants(&self, next_sequence: Sequence, staging: &StagingTable) {
+        assert!(
+            self.ranges.is_sorted_by(|a, b| a.sequences.end <= b.sequences.start),
+            "staged ranges ascend"
+        );
+        assert!(self.bounds().is_none_or(|(_, end)| end <= next_sequence), "staged numbers are used");
+        for range in &self.ranges {
+            assert!(
+                !range.sequences.is_empty() && staging.is_open(range.transaction),
+                "{range:?} is not staged"
+            );
+        }
     }
 }

@@ -47,7 +47,7 @@ impl Principal {
 
 /// The grants and quotas of each principal. The table is derived from the ACL keys, and is rebuilt whenever one of them
 /// changes.
-#[derive(Debug, Default)]
+#[derive(Debug, Default, PartialEq, Eq)]
 pub struct AclTable {
     grants_by_principal: BTreeMap<String, PrincipalGrants>,
     quotas: BTreeMap<String, Quotas>,
@@ -55,7 +55,7 @@ pub struct AclTable {
 
 /// The permissions of one principal. Key grants are stored as ranges, because a transaction can touch thousands of keys
 /// and must not scan the rules for each.
-#[derive(Debug, Default)]
+#[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct PrincipalGrants {
     readable_keys: KeyRanges,
     writable_keys: KeyRanges,

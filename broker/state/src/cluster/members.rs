@@ -255,6 +255,13 @@ impl ClusterMembership {
         }
         after
     }
+
+    /// Asserts that the ids ascend from 1 up to the highest one.
+    pub(crate) fn check_invariants(&self) {
+        let ids = || self.entries.iter().map(|entry| entry.member.id);
+        assert!(ids().is_sorted_by(|a, b| a < b), "the members are sorted by id");
+        assert!(ids().all(|id| (BrokerId(1)..=self.highest_id_ever).contains(&id)), "the ids were assigned");
+    }
 }
 
 #[cfg(test)]

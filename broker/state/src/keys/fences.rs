@@ -203,6 +203,13 @@ impl FenceTable {
         });
         fences
     }
+
+    /// Asserts that no scopes overlap, and recomputes the hash.
+    pub(crate) fn check_invariants(&self) {
+        assert!(self.by_scope.keys().is_sorted_by(|a, b| !a.overlaps(b)), "fenced scopes do not overlap");
+        let hashes = self.by_scope.iter().map(|(scope, holder)| hash_fence(scope, *holder));
+        assert_eq!(self.state_hash, hashes.sum(), "the hash of the fences");
+    }
 }
 
 /// Returns the scope in `all` that overlaps `scope`. The scopes in `all` are disjoint, so only the neighbours of

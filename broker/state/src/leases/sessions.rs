@@ -79,7 +79,7 @@ impl Session {
 ///
 /// Invariants: `by_instance` holds exactly the sessions of `by_id`. `tracked_ids` holds the tracked ones, and
 /// `by_deadline` all others. `count_by_purpose` has their number for each purpose. `hash` is the sum of their hashes.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SessionTable {
     by_id: OrdMap<ProducerId, Session>,
     by_instance: OrdMap<Instance, ProducerId>,
@@ -287,6 +287,12 @@ impl SessionTable {
         } else {
             _ = self.by_deadline.remove(&(session.deadline_ms, id));
         }
+    }
+
+    /// Recomputes the indexes, the counts and the hash from the sessions.
+    pub(crate) fn check_invariants(&self) {
+        assert_eq!(*self, Self::from_checkpoint(self.to_checkpoint()), "the indexes of the sessions");
+        assert_eq!(self.by_instance.len(), self.by_id.len(), "each session has its own instance");
     }
 }
 

@@ -146,6 +146,12 @@ impl IdempotencyKeys {
         images.into_iter().for_each(|(key, known)| keys.insert(key, known));
         keys
     }
+
+    /// Recomputes the hash.
+    pub(crate) fn check_invariants(&self) {
+        let hashes = self.to_checkpoint().into_iter().map(|(key, txn)| entry_hash(key, txn));
+        assert_eq!(self.hash, hashes.sum(), "the hash of the idempotency keys");
+    }
 }
 
 #[cfg(test)]

@@ -62,6 +62,7 @@ impl WriteOp for OpenSession {
 
     fn is_applicable(&self, AssignedSessionId { id }: AssignedSessionId, state: &StateMachine) -> bool {
         id == self.requested_id.unwrap_or(state.next_producer_id())
+            && self.requested_id.is_none_or(|id| OpenSessionRequest::CLIENT_CHOSEN_IDS.contains(&id))
             && state.producer(id).is_err()
             && !state.sessions.has_instance(self.instance)
     }

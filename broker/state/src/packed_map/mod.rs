@@ -369,6 +369,31 @@ impl PackedMap {
         }
         Some(packed)
     }
+
+    /// Asserts that the keys ascend, are in the right blocks, and are counted.
+    pub(crate) fn check_invariants(&self) {
+        assert!(
+            self.blocks.get_min().is_none_or(|(first, _)| first.is_empty()),
+            "the first separator is empty"
+        );
+        let mut previous: Option<Vec<u8>> = None;
+        let mut count = 0;
+        for (separator, block) in &self.blocks {
+            let block = KeyBlock::new(block);
+            assert!(previous.as_deref() < Some(&separator[..]), "a separator is above the earlier keys");
+            assert!(
+                block.len() > 0 && separator[..] <= block.entry(0).key()[..],
+                "a block starts at its separator"
+            );
+            for entry in block.entries() {
+                let key = Some(entry.key());
+                assert!(previous < key, "the keys of a packed map ascend");
+                previous = key;
+                count += 1;
+            }
+        }
+        assert_eq!(self.len, count, "the length of a packed map");
+    }
 }
 
 /// Returns the number of bytes available for entries in a block with a prefix of `common` bytes. A long prefix counts

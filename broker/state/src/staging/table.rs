@@ -3,6 +3,7 @@
 use std::ops::RangeInclusive;
 
 use imbl::{OrdMap, OrdSet};
+use sequor_injected_bugs::inject_bug;
 use sequor_protocol::{
     BatchLocation, Epoch, Offset, ProducerId, TopicId, TransactionError, TransactionId, TransactionOwner,
     batch::Batch, stored_batch,
@@ -341,6 +342,7 @@ impl StagingTable {
     pub(crate) fn remove(&mut self, id: TransactionId) -> Option<StagedTransaction> {
         let transaction = self.transactions.remove(id)?;
         self.ids_by_owner.remove(&transaction.owner);
+        inject_bug!(StagedOwnerStaysIndexed, self.ids_by_owner.insert(transaction.owner.clone(), id));
         self.open_by_deadline.remove(&(transaction.deadline_ms(), id));
         self.parts.remove_range(part_range(id));
         self.runs.remove_range(RunId::range(id, 0..=u32::MAX));
@@ -387,5 +389,38 @@ impl StagingTable {
         checkpoint.runs.into_iter().for_each(|(id, run)| table.runs.insert(id, run));
         checkpoint.placed_end_offsets.into_iter().for_each(|(id, end)| table.set_placed_end_offset(id, end));
         table
+    }
+
+    /// Recomputes the indexes, the hash, and the counts of each transaction and part from the runs.
+    pub(crate) fn check_invariants(&self) {
+        let rebuilt = Self::from_checkpoint(self.to_checkpoint());
+        assert_eq!(self.ids_by_owner, rebuilt.ids_by_owner, "the index of transaction owners");
+        assert_eq!(self.open_by_deadline, rebuilt.open_by_deadline, "the index of transaction deadlines");
+        assert_eq!(self.state_hash(), rebuilt.state_hash(), "the hash of the transactions");
+
+        for (id, transaction) in self.transactions.range(..) {
+            assert!(id <= self.newest_id, "transaction {id} is above the id counter");
+            assert_eq!(self.ids_by_owner.get(&transaction.owner), Some(&id), "an owner has one transaction");
+            let runs = || self.runs_of(id).map(|(_, run)| run);
+            let record_count: u64 = runs().map(|run| u64::from(run.record_count)).sum();
+            assert_eq!(transaction.record_count, record_count, "the records of transaction {id}");
+            assert_eq!(
+                transaction.bytes,
+                runs().map(Run::stored_bytes).sum::<u64>(),
+                "the size of transaction {id}"
+            );
+            assert_eq!(transaction.run_count as usize, runs().count(), "the runs of transaction {id}");
+        }
+
+        for ((id, number), part) in self.parts.range(..) {
+            assert!(self.is_open(id), "transaction {id} has records, but is not open");
+            let mut record_count = 0;
+            for (run_id, run) in self.runs.range(RunId::range(id, number..=number)) {
+                assert_eq!(run_id.first_record, record_count, "the runs of a part are contiguous");
+                record_count += u64::from(run.record_count);
+            }
+            assert_eq!(part.record_count, record_count, "the records of a part of transaction {id}");
+        }
+        assert!(self.runs.range(..).all(|(id, _)| self.part(id.part_id()).is_some()), "each run has a part");
     }
 }

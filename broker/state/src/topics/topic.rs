@@ -376,6 +376,32 @@ impl Topic {
             extents.0,
         ])
     }
+
+    /// Asserts that the extents cover the readable offsets, and recomputes their size and hash.
+    pub(super) fn check_invariants(&self) {
+        let extents = || self.older_extents.values().map(|extent| &**extent).chain(&self.newest_extent);
+        let is_followed = |a: &&Extent, b: &&Extent| {
+            a.end_topic_offset == b.first_topic_offset && a.end_log_offset <= b.first_log_offset
+        };
+        assert!(extents().is_sorted_by(is_followed), "the extents are contiguous: {self:?}");
+        let end = self.newest_extent.map_or(self.first_offset, |newest| newest.end_topic_offset);
+        assert_eq!(self.end_offset, end, "the extents end with their topic");
+        let has_first =
+            |it: &Extent| (it.first_topic_offset..it.end_topic_offset).contains(&self.first_offset);
+        assert!(self.oldest_extent().is_none_or(has_first), "the oldest extent has the first record");
+        assert!(
+            self.older_extents.iter().all(|(end, it)| *end == it.end_topic_offset),
+            "the index of extents"
+        );
+
+        assert_eq!(
+            self.stored_bytes,
+            extents().map(Extent::stored_bytes).sum::<u64>(),
+            "the size of a topic"
+        );
+        let hashes = self.older_extents.values().map(|extent| extent.state_hash());
+        assert_eq!(self.older_extents_hash, hashes.sum(), "the hash of the extents");
+    }
 }
 
 impl From<&Topic> for EncodedTopic {

@@ -187,4 +187,31 @@ impl TopicTable {
         }
         Some(table)
     }
+
+    /// Checks each topic, and recomputes the indexes, the numbers of subtopics and the hash.
+    pub(crate) fn check_invariants(&self) {
+        for (name, topic) in &self.by_name {
+            topic.check_invariants();
+            assert!(topic.id() <= self.newest_id, "topic {name} is above the id counter");
+            assert_eq!(self.name_of(topic.id()), Some(&**name), "the index of topic ids");
+            if let Some((parent, _)) = name.split_once(SUBTOPIC_SEPARATOR) {
+                assert_eq!(
+                    self.get(parent).map(Topic::retention),
+                    Some(topic.retention()),
+                    "the parent of {name}"
+                );
+            } else {
+                let subtopic_count = self.names_with_subtopics(name).len() - 1;
+                assert_eq!(topic.subtopic_count() as usize, subtopic_count, "the subtopics of {name}");
+            }
+        }
+        assert_eq!(self.names_by_id.len(), self.len(), "the index of topic ids");
+
+        let deadlines =
+            self.by_name.iter().filter_map(|(name, it)| Some((it.trim_deadline()?, Arc::clone(name))));
+        assert_eq!(self.by_trim_deadline, deadlines.collect(), "the index of trim deadlines");
+        let hashes =
+            self.by_name.iter().map(|(name, it)| hash_topic(StateHash::of_bytes(name.as_bytes()), it));
+        assert_eq!(self.topics_hash, hashes.sum(), "the hash of the topics");
+    }
 }

@@ -19,6 +19,7 @@
 
 mod append_only_list;
 mod bulk_deletion;
+mod invariants;
 mod key_write;
 pub(crate) mod merge_iter;
 mod quota_usage;

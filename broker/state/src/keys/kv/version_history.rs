@@ -263,6 +263,20 @@ impl VersionHistory {
     pub(super) fn from_parts(versions: PackedList, deleted_keys: PackedMap) -> Self {
         Self { versions, deleted_keys, state_hash: StateHash::default() }.with_recomputed_hash()
     }
+
+    /// Recomputes the length and the hash, and asserts that each deleted key leads to its last version.
+    pub(super) fn check_invariants(&self) {
+        self.deleted_keys.check_invariants();
+        assert_eq!(self.len(), self.versions.iter().count(), "the number of old versions");
+        assert_eq!(self.state_hash, self.with_recomputed_hash().state_hash, "the hash of the old versions");
+        for (key, chain) in self.deleted_keys(&[], None) {
+            let reason = self.get(chain.newest_id).map(|last| last.end_reason);
+            assert!(
+                matches!(reason, Some(VersionEndReason::Deleted(it)) if it == key),
+                "{key:?} has no deletion"
+            );
+        }
+    }
 }
 
 fn hash_deleted_key(key: &[u8], chain: VersionChain) -> StateHash {
