@@ -109,7 +109,7 @@ groups:
         for: 1m
         labels: { severity: warning }
         annotations:
-          summary: Other brokers reject the certificate or the data directory of broker {{ $labels.peer }}.
+          summary: Other brokers reject the certificate, the data directory or a duplicate of broker {{ $labels.peer }}.
           description: "`sequor check` shows the reason, and what to do."
 
       - alert: SequorResourceNearLimit

@@ -69,7 +69,7 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning, job: sequor, peer: "1" }
             exp_annotations:
-              summary: Other brokers reject the certificate or the data directory of broker 1.
+              summary: Other brokers reject the certificate, the data directory or a duplicate of broker 1.
               description: "`sequor check` shows the reason, and what to do."
 
   - name: one partition of a group fails, a second group has no members, a third is stalled, and a fourth is healthy

@@ -3,7 +3,7 @@
 use std::error::Error;
 
 use sequor_broker::{
-    io::ServeError,
+    io::{ReaddressError, ServeError},
     setup::{
         AddressError, RestoreError, RestoreFailure, RestoreSourceError, SetupError, SurvivingDataDirError,
     },
@@ -44,6 +44,16 @@ impl BrokerError for ClusterError {
 impl BrokerError for AddressError {
     fn exit_code(&self) -> CliExitCode {
         CliExitCode::Usage
+    }
+}
+
+impl BrokerError for ReaddressError {
+    fn exit_code(&self) -> CliExitCode {
+        match self {
+            Self::Directory(error) => error.exit_code(),
+            Self::Repeated(..) | Self::Missing(_) => CliExitCode::Usage,
+            _ => CliExitCode::Error,
+        }
     }
 }
 

@@ -25,6 +25,7 @@ mod cron;
 mod deployment;
 mod dev_cluster;
 mod documented_limits;
+mod duplicate_brokers;
 mod extension;
 mod full_disk;
 mod gateway;
@@ -61,6 +62,7 @@ const SECOND_TIER: &[&str] = &[
     "certificates",
     "cron",
     "deployment",
+    "duplicate_brokers",
     "extension",
     "gateway",
     "job_crashes",

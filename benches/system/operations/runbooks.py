@@ -73,6 +73,18 @@ def change_members(transfer, move, add, remove):
     require_broker_4_replaces_broker_2()
 
 
+@scenario("Change all addresses")
+def change_all_addresses(readdress):
+    append_up_to(100)
+    for n in BROKERS:
+        shell(f"ssh root@db{n} 'ip address flush dev eth0 && ip address add 10.0.0.1{n}/24 dev eth0'")
+    Path("/etc/hosts").write_text("".join(f"10.0.0.{n} db{n}\n10.0.0.1{n} db{n}.example.org\n" for n in BROKERS))
+    shell(readdress)
+    require_output("sequor member list | grep -c example.org", 3)
+    append_up_to(200)
+    require_records(200)
+
+
 @scenario("Stop a broker (graceful shutdown)", "Replace a failed disk")
 def replace_disk(restart, replace):
     append_up_to(100)

@@ -6,7 +6,7 @@
 
 use std::sync::Arc;
 
-use sequor_protocol::{BrokerId, ListMembersResponse};
+use sequor_protocol::{BrokerId, ListMembersResponse, Member};
 use sequor_state::cluster::members::ClusterMembership;
 use sequor_wal::Index;
 
@@ -39,6 +39,12 @@ impl BrokerCore {
         self.replica.apply_membership(index, before, &after);
         let own = self.settings.broker;
         if before.get(own).is_some() && after.get(own).is_none() { Err(HaltReason::Removed) } else { Ok(()) }
+    }
+
+    /// Sets the addresses that an operator has changed offline. As the leader, this broker proposes those that differ
+    /// from the membership. The driver clears them once they are registered.
+    pub fn set_pending_addresses(&mut self, addresses: Vec<Member>) {
+        self.pending_addresses = addresses;
     }
 
     /// Returns whether a peer was removed from the cluster. The driver then notifies the peer and rejects its

@@ -125,7 +125,7 @@ pub use self::{
         lost_vote_recovery::{RaftStateReport, VoteRecovery},
         peer_protocol::{
             PEER_HELLO_BYTES_MAX, PEER_MESSAGE_BYTES_MAX, PEER_VERSIONS, PeerDecodeError, PeerHello,
-            PeerMessage, PeerStreamKind,
+            PeerMessage, PeerStreamKind, RegisteredAddress,
         },
         to_protocol_resource,
     },
@@ -189,6 +189,8 @@ pub struct BrokerCore {
     announced_leader: Option<LeaderChanged>,
     /// The members that were last announced to clients.
     announced_members: Arc<ClusterMembership>,
+    /// The addresses that this broker registers if it is the leader.
+    pending_addresses: Vec<sequor_protocol::Member>,
     halt: Option<HaltReason>,
     operation_start_callback: Option<Arc<dyn OperationStartCallback>>,
 }
@@ -242,6 +244,7 @@ impl BrokerCore {
             host_stats: IoDriverStats::default(),
             announced_leader: None,
             announced_members: members,
+            pending_addresses: Vec::new(),
             halt: None,
             operation_start_callback: None,
             settings,

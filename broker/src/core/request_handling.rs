@@ -116,6 +116,7 @@ impl BrokerCore {
             clients: &self.clients,
             log_pins: &self.log_pins,
             outgoing_snapshots: &self.outgoing_snapshots,
+            pending_addresses: &self.pending_addresses,
             work_budget: &self.work_budget,
             injected_panics: &self.injected_panics,
             replica: &mut self.replica,

@@ -10,7 +10,7 @@ use sequor_protocol::{
 use sequor_state::state_machine::StateMachine;
 
 use super::{
-    BrokerCore, PEER_VERSIONS, PeerHello,
+    BrokerCore, PEER_VERSIONS, PeerHello, RegisteredAddress,
     stats::{IoDriverStats, RequestCounters, SocketStats},
     time::MonotonicTime,
 };
@@ -204,7 +204,7 @@ impl BrokerCore {
 
     /// Returns the handshake message for a peer. `boot_id` identifies the current run of this process.
     #[must_use]
-    pub fn peer_hello(&self, boot_id: u64) -> PeerHello {
+    pub fn peer_hello(&self, boot_id: u64, registered_address: Option<RegisteredAddress>) -> PeerHello {
         let last = self.replica.log().last_entry_id();
         PeerHello {
             protocol_versions: PEER_VERSIONS,
@@ -216,6 +216,7 @@ impl BrokerCore {
             feature_level: self.settings.feature_level,
             first_index: self.replica.log().first_index(),
             last_entry: (last.index, last.term, last.chained_crc),
+            registered_address,
         }
     }
 }

@@ -1,5 +1,5 @@
-//! Fuzzes the parsers of two metadata files: the initial cluster configuration, and the pinned incarnations of the
-//! peers.
+//! Fuzzes the parsers of the metadata files: the initial cluster configuration, and the pinned incarnations and the
+//! addresses of the peers.
 
 use std::sync::Arc;
 
@@ -27,12 +27,13 @@ pub fn sections(data: &[u8]) {
 
 fn check_file(content: &[u8]) {
     let disk = MemoryDisk::new();
-    for name in ["pins", "genesis"] {
+    for name in ["pins", "genesis", "addresses"] {
         disk.replace(name, content).expect("this disk does not fail");
     }
     if let Ok(Some(file)) = MultiSectionFile::load(&disk, "genesis") {
         check_initial_config(file.sections.iter().map(|section| (section.id, section.content())));
     }
+    crate::io::fuzz::fuzz_address_book(&disk);
     crate::io::fuzz::fuzz_incarnation_pins(Arc::new(disk));
 }
 

@@ -25,7 +25,6 @@ use std::{
     path::PathBuf,
     pin::pin,
     rc::Rc,
-    sync::Arc,
     time::{Duration, Instant, SystemTime, UNIX_EPOCH},
 };
 
@@ -301,7 +300,7 @@ impl<'a> BrokerEventLoop<'a> {
         })?;
 
         self.execute_core_output(&mut core);
-        self.peers.update_members(Arc::clone(core.state().members()));
+        self.peers.update_members(&mut core);
         let has_served_all =
             self.send_responses(&mut core) & (should_deliver && self.send_deliveries(&mut core));
         self.submit_disk_reads(&mut core);
@@ -395,7 +394,7 @@ impl<'a> BrokerEventLoop<'a> {
     fn update_monitor(&mut self, core: &mut BrokerCore, status: BrokerStatus) {
         let broker = &self.broker;
         let credentials = broker.network().credentials();
-        let callers = broker.connection_stats();
+        let callers = broker.connection_stats(self.peers.duplicate_processes());
         let (disk_space, memory_bytes) = self.monitor.disk_and_memory_usage();
         core.set_host_stats(IoDriverStats {
             disk_space,

@@ -85,6 +85,11 @@ fn check_hello_round_trip(bytes: &[u8]) {
     }
 }
 
+/// Fuzzes the parser of the file with the members' addresses, which must not panic.
+pub(crate) fn fuzz_address_book(disk: &dyn Disk) {
+    super::peers::address_book::AddressBook::load(disk);
+}
+
 /// Fuzzes the parser of the file with the peers' pinned incarnations.
 pub(crate) fn fuzz_incarnation_pins(disk: Arc<dyn Disk>) {
     let mut pins = match IncarnationPins::load(Arc::clone(&disk)) {

@@ -16,6 +16,19 @@ pub(super) const PEER_RESPONSE_GRACE: Duration = Duration::from_millis(100);
 /// Number of measured round trips that are added to the two durations above. A connection takes two, or four with a
 /// QUIC Retry and a long certificate chain.
 pub(super) const PEER_CONNECT_ROUND_TRIPS: u32 = 4;
+/// How long an incoming peer connection waits for a response at the peer's registered address, plus those round trips.
+/// It covers an attempt from a new source port.
+pub(super) const PEER_VERIFICATION_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long a duplicate process is reported after its last rejection.
+pub(super) const DUPLICATE_REPORT_WINDOW: Duration = Duration::from_secs(10);
+/// How long a rejected process is remembered. One that is repairing itself waits for each of its peers in turn.
+pub(super) const REJECTED_PROCESS_RETENTION: Duration = Duration::from_secs(60);
+/// Maximum number of rejected processes that a broker remembers for each peer.
+pub(super) const REJECTED_PROCESSES_MAX: usize = 8;
+/// How long a ready broker waits for the leader to register the addresses that an operator has set offline.
+pub(super) const ADDRESS_REGISTRATION_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a broker has no leader before it logs which peers it cannot reach, and what to do.
+pub(super) const NO_LEADER_ADVICE_DELAY: Duration = Duration::from_secs(3);
 /// Interval at which the round-trip time of each peer connection is reported to the core.
 pub(super) const ROUND_TRIP_SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 /// Backoff after the first failed attempt to connect to a peer. It doubles after each further failure.

@@ -74,7 +74,10 @@ pub use self::{
         http::{HttpResponse, serve as serve_http},
         metrics::MetricsBuilder,
     },
-    peers::peer_incarnations::{IncarnationPinError, PINS_FILE, read_pins},
+    peers::{
+        peer_incarnations::{IncarnationPinError, PINS_FILE, read_pins},
+        readdress::{ReaddressError, readdress},
+    },
     storage::format_check::check_data_format,
     tls::TlsError,
 };
@@ -255,6 +258,7 @@ async fn serve(
         BrokerEventLoop::new(Rc::clone(&broker), Rc::clone(&peers), host, checkpoints, monitor, config);
 
     let driver = driver.map_err(|source| ServeError::System { what: "threads", source })?;
+    broker.spawn(peers::connectivity::advise_without_leader(Rc::clone(&peers)));
     broker.spawn(self::net::listener::listen(Rc::clone(&broker), peers, relay.acceptor()));
     broker.spawn(tls::credentials::reload_on_change(broker.network().credentials.clone(), renewal));
     if let Some(advertised) = broker.advertised_address() {

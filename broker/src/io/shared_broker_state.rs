@@ -18,7 +18,7 @@ use std::{
 use quinn::{Connecting, ConnectionError, Endpoint, Incoming, ServerConfig};
 use rustls::pki_types::CertificateDer;
 use sequor_protocol::{
-    BrokerId, ConnectionRejectReason, ConnectionStats, Incarnation, Rejection, Request, RequestMetadata,
+    BrokerId, ConnectionRejectReason, ConnectionStats, DuplicateProcess, Rejection, Request, RequestMetadata,
     Response, ServerHello, StreamKind,
 };
 use sequor_transport::{
@@ -41,10 +41,7 @@ use super::{
     limits::{ADMIN_RESERVED_CONNECTIONS, CLOSE_TIMEOUT, TOTAL_IN_FLIGHT_BYTES_MAX},
     monitor::{event_loop_timer::LoopTimer, histogram::Histogram},
     net::{rejected_connections::RejectionLog, socket_metrics::CountedSocket},
-    peers::{
-        handshake::LocalPeer,
-        peer_incarnations::{IncarnationPinError, IncarnationPins},
-    },
+    peers::{address_book::AddressBook, handshake::LocalPeer, peer_incarnations::IncarnationPins},
     storage::data_loss_marker::Marker,
     tls::{
         certificate::{chain_expiry_unix_secs, common_name},
@@ -151,6 +148,7 @@ pub(super) struct Broker {
     next_stream_id: Cell<u64>,
     request_stream_budget: Rc<InFlightBudget>,
     control_stream_budget: Rc<InFlightBudget>,
+    address_book: RefCell<AddressBook>,
     incarnation_pins: RefCell<IncarnationPins>,
     network: BrokerEndpoint,
     is_stopping: Cell<bool>,
@@ -189,6 +187,7 @@ impl Broker {
             next_stream_id: Cell::new(0),
             request_stream_budget: InFlightBudget::new(TOTAL_IN_FLIGHT_BYTES_MAX, network.metrics_enabled),
             control_stream_budget: InFlightBudget::new(usize::MAX, network.metrics_enabled),
+            address_book: RefCell::new(AddressBook::load(pins.disk())),
             incarnation_pins: RefCell::new(pins),
             network,
             is_stopping: Cell::new(false),
@@ -306,7 +305,7 @@ impl Broker {
     }
 
     /// Returns the number of connected clients, and the recently rejected clients and peers.
-    pub(super) fn connection_stats(&self) -> ConnectionStats {
+    pub(super) fn connection_stats(&self, duplicate_processes: Vec<DuplicateProcess>) -> ConnectionStats {
         let rejections = self.rejected_connections();
         let now = Instant::now();
         ConnectionStats {
@@ -314,6 +313,7 @@ impl Broker {
             clients_max: self.network.clients_max as u64,
             clients_rejected: rejections.recent_rejected_clients(now),
             peers_rejected: rejections.recent_rejected_peers(now),
+            duplicate_processes,
         }
     }
 
@@ -431,8 +431,7 @@ impl Broker {
 
     /// Returns this broker's address in the cluster membership.
     pub(super) fn advertised_address(&self) -> Option<Address> {
-        let ServerHello { broker, members, .. } = self.server_hello();
-        members.iter().find(|member| member.id == broker)?.address.parse().ok()
+        self.address_book.borrow().address_of(self.id)?.parse().ok()
     }
 
     /// Writes a marker into the data directory, and logs a failure.
@@ -484,11 +483,15 @@ impl Broker {
 
 impl LocalPeer for Broker {
     fn peer_hello(&self) -> PeerHello {
-        self.core().peer_hello(self.boot_id)
+        self.core().peer_hello(self.boot_id, self.address_book.borrow().registered(self.id).cloned())
     }
 
-    fn check_pin(&self, peer: BrokerId, incarnation: Incarnation) -> Result<(), IncarnationPinError> {
-        self.incarnation_pins.borrow_mut().check_or_pin(peer, incarnation)
+    fn incarnation_pins(&self) -> &RefCell<IncarnationPins> {
+        &self.incarnation_pins
+    }
+
+    fn address_book(&self) -> &RefCell<AddressBook> {
+        &self.address_book
     }
 
     fn is_quarantined(&self) -> bool {

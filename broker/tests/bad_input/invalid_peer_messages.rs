@@ -13,8 +13,8 @@ use sequor_broker::{
 use sequor_client::protocol::{ALPN_PEER, BrokerId, ClusterId, Incarnation, Timeline};
 
 use super::{
-    DONE, HELLO, OTHER_INCARNATION, PROTOCOL, RESERVED_BYTES_MAX, health_probe::Canary, peak_virtual_bytes,
-    start,
+    DONE, HELLO, OTHER_INCARNATION, PROTOCOL, RESERVED_BYTES_MAX, UNVERIFIED, health_probe::Canary,
+    peak_virtual_bytes, start,
 };
 use crate::{
     harness::run_with_timeout,
@@ -32,8 +32,8 @@ async fn connect_as(cluster: &Cluster, from: BrokerId, to: BrokerId) -> Connecti
     connect(cluster, to, ALPN_PEER, Some((cluster.dir().path(), &name))).await.expect("a peer's certificate")
 }
 
-/// Returns the valid peer hello of a broker.
-async fn valid_hello(cluster: &Cluster, of: BrokerId) -> PeerHello {
+/// Returns the peer hello of a copy of a broker, which has another boot ID.
+async fn hello_of_copy(cluster: &Cluster, of: BrokerId) -> PeerHello {
     let (_, _, server_hello) = connect_with_hello(cluster, of).await;
     PeerHello {
         protocol_versions: PEER_VERSIONS,
@@ -45,7 +45,16 @@ async fn valid_hello(cluster: &Cluster, of: BrokerId) -> PeerHello {
         feature_level: server_hello.level,
         first_index: 1,
         last_entry: (0, 0, 0),
+        registered_address: None,
     }
+}
+
+/// Returns the hello with which the broker `of` responds to the broker `to`.
+async fn valid_hello(cluster: &Cluster, of: BrokerId, to: BrokerId) -> PeerHello {
+    let hello = hello_of_copy(cluster, to).await;
+    let connection = connect_as(cluster, to, of).await;
+    let mut response = send_hello(&connection, &with_length_prefix(&hello.encode())).await;
+    PeerHello::decode(&response.read_to_end(PEER_HELLO_BYTES_MAX).await.unwrap()[4..]).unwrap()
 }
 
 /// Sends `bytes` as the hello. Returns the stream for the response.
@@ -234,7 +243,16 @@ fn invalid_peer_messages_close_the_connection() {
         let mut canary = Canary::new(&cluster).await;
         canary.assert_served_after("nothing").await;
 
-        let valid = valid_hello(&cluster, from).await;
+        // The leader reads no stream of an unverified process, so it does not notice that this one is invalid.
+        let copy = connect_as(&cluster, from, leader).await;
+        let _response =
+            send_hello(&copy, &with_length_prefix(&hello_of_copy(&cluster, from).await.encode())).await;
+        if let Ok(mut stream) = copy.open_uni().await {
+            let _may_be_closed = stream.write_all(&[9]).await;
+        }
+        assert!(matches!(wait_for_close(&copy).await, CloseReason::Closed(UNVERIFIED, _)));
+
+        let valid = valid_hello(&cluster, from, third).await;
         cluster.partition(&[from]).unwrap();
         let before = peak_virtual_bytes();
         for (case, bytes, code, reason) in invalid_hellos(&valid, third) {

@@ -36,6 +36,7 @@ const PROTOCOL: u64 = 4;
 const BUSY: u64 = 5;
 const TOO_SLOW: u64 = 6;
 const OTHER_INCARNATION: u64 = 8;
+const UNVERIFIED: u64 = 10;
 
 async fn start(brokers: u64) -> Cluster {
     let settings = PartialConfig {

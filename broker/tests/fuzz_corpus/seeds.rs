@@ -132,7 +132,7 @@ fn peer_seeds() -> Vec<Seed> {
         let stream = messages.flat_map(|(_, message)| with_length_prefix(&message.encode().concat()));
         seeds.push(("broker_peer_stream", name.into(), [6, byte].into_iter().chain(stream).collect()));
     }
-    let hello = cluster.cores[0].peer_hello(7).encode();
+    let hello = cluster.cores[0].peer_hello(7, None).encode();
     seeds.push(("broker_peer_stream", "hello".into(), [&[40, 1][..], &with_length_prefix(&hello)].concat()));
 
     let follower = recorded.iter().filter(|(to, _)| *to == 2);

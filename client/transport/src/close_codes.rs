@@ -29,6 +29,8 @@ pub enum CloseCode {
     OtherIncarnation = 8,
     /// The peer was removed from the cluster, and must stop.
     Removed = 9,
+    /// The peer is not the process that responds at the registered address of its member.
+    Unverified = 10,
 }
 
 impl CloseCode {

@@ -5,9 +5,9 @@ use std::{collections::BTreeMap, time::Duration};
 use sequor_client::{
     CallError, Client, Config,
     protocol::{
-        BrokerCounters, BrokerId, BrokerReadiness, BrokerStatus, DivergedFollower, FeatureLevels,
-        GetStatusResponse, ListMembersRequest, Member, MemberRole, RaftRole, SegmentResourceKind,
-        SnapshotProgress, StateHash,
+        BrokerCounters, BrokerId, BrokerReadiness, BrokerStatus, DivergedFollower, DuplicateProcess,
+        FeatureLevels, GetStatusResponse, ListMembersRequest, Member, MemberRole, RaftRole,
+        SegmentResourceKind, SnapshotProgress, StateHash,
     },
 };
 use serde::{Serialize, Serializer};
@@ -79,6 +79,9 @@ pub struct BrokerStatusRow {
     /// The progress of the snapshot that the broker is receiving. Such a broker does not respond to clients.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub snapshot: Option<SnapshotProgress>,
+    /// The processes that this broker rejects although they have the identity of a member.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub duplicate_processes: Vec<DuplicateProcess>,
     /// Counters since the broker started: fsyncs, blocks, batches and so on.
     pub counters: Option<BrokerCounters>,
     /// Hashes of the broker's state machine at some recent indexes.
@@ -120,6 +123,7 @@ impl BrokerStatusRow {
             is_quarantined: false,
             voter: true,
             snapshot: None,
+            duplicate_processes: Vec::new(),
             counters: status.map(|status| status.counters),
             hashes: Vec::new(),
             feature_levels: None,
@@ -134,6 +138,9 @@ impl BrokerStatusRow {
             is_ready: report.is_some_and(|report| report.health.readiness == BrokerReadiness::Ready),
             is_quarantined: report
                 .is_some_and(|report| report.health.readiness == BrokerReadiness::Quarantined),
+            duplicate_processes: report
+                .map(|report| report.health.connections.duplicate_processes.clone())
+                .unwrap_or_default(),
             hashes: report.map(|report| report.hashes.clone()).unwrap_or_default(),
             feature_levels: report.map(|report| report.feature_levels),
             diverged_followers: report.map(|report| report.diverged_followers.clone()).unwrap_or_default(),
@@ -275,6 +282,14 @@ pub fn find_quorum_leader(rows: &[BrokerStatusRow]) -> Result<u64, CliError> {
             }
         })
     })
+}
+
+/// Returns the duplicate processes that any broker reports, once for each member and source address.
+pub fn duplicate_processes(rows: &[BrokerStatusRow]) -> impl Iterator<Item = &DuplicateProcess> {
+    let reports = rows.iter().flat_map(|row| &row.duplicate_processes);
+    let distinct: BTreeMap<_, _> =
+        reports.map(|report| ((report.peer, &report.source_address), report)).collect();
+    distinct.into_values()
 }
 
 /// Returns the message that none of this many known brokers responds.

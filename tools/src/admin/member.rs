@@ -1,8 +1,16 @@
 //! `sequor member`: cluster membership changes and leadership transfer.
 
-use std::{fs, path::PathBuf, time::Duration};
+use std::{
+    fs,
+    num::NonZeroU64,
+    path::{Path, PathBuf},
+    time::Duration,
+};
 
-use sequor_broker::setup::{ClusterDir, NewMemberDir};
+use sequor_broker::{
+    io::readdress,
+    setup::{ClusterDir, NewMemberDir},
+};
 use sequor_cli_common::{
     cluster_status::apply_status_timeouts,
     connection, context_file,
@@ -142,6 +150,9 @@ Examples:
     },
     /// Change the address of a broker.
     #[command(after_help = "\
+The other brokers accept a broker only if it responds at this address. The command needs a leader: without one, use \
+`member readdress`.
+
 Examples:
   sequor member move 2 10.0.0.9:7400")]
     Move {
@@ -151,6 +162,28 @@ Examples:
         /// New address of the broker.
         #[arg(value_name = "HOST:PORT")]
         address: Address,
+    },
+    /// Change the addresses of all brokers offline, without a leader.
+    #[command(after_help = "\
+Stop all brokers, run this command with the same list for each data directory, and start the brokers. Their first \
+leader registers the addresses. The data and the certificates stay valid. See docs/operations.md#change-all-addresses.
+
+Never use it to run copies beside the originals: both clusters would accept writes, and issue the same ids and fencing \
+tokens. `member recover` creates an independent cluster from a copy.
+
+Exit code 3: the broker is still running.
+
+Examples:
+  sequor member readdress prod/broker-1 1=db1:7400 2=db2:7400 3=db3:7400 --originals-stopped")]
+    Readdress {
+        /// Data directory of a stopped broker.
+        data: PathBuf,
+        /// Id and address of each member, also of those that do not move.
+        #[arg(value_name = "ID=HOST:PORT", value_parser = parse_member_address, required = true)]
+        addresses: Vec<(BrokerId, Address)>,
+        /// Confirm that no broker runs at the old addresses, and that none can start there again.
+        #[arg(long)]
+        originals_stopped: bool,
     },
     /// Transfer leadership to another broker.
     #[command(after_help = "\
@@ -172,6 +205,9 @@ pub(crate) async fn run(args: MemberArgs, global: &GlobalArgs) -> Result<(), Cli
         }
         MemberCommand::Recover { data, dir, cluster_args } => {
             return restore::recover_from_data_dir(&data, &dir, &cluster_args);
+        }
+        MemberCommand::Readdress { data, addresses, originals_stopped } => {
+            return readdress_members(&data, &addresses, originals_stopped);
         }
         _ => {}
     }
@@ -204,14 +240,41 @@ pub(crate) async fn run(args: MemberArgs, global: &GlobalArgs) -> Result<(), Cli
                 }
             }
             MemberCommand::Transfer { id } => transfer_leadership(&client, id).await,
-            MemberCommand::Add { .. } | MemberCommand::Replace { .. } | MemberCommand::Recover { .. } => {
-                Ok(())
-            }
+            MemberCommand::Add { .. }
+            | MemberCommand::Replace { .. }
+            | MemberCommand::Recover { .. }
+            | MemberCommand::Readdress { .. } => Ok(()),
         }
     };
     cluster_wait_notice::with_outage_notices(&client, WaitNoticeDelay::Interactive, work).await?;
     client.close_without_flush().await;
     Ok(())
+}
+
+fn parse_member_address(text: &str) -> Result<(BrokerId, Address), String> {
+    let (id, address) = text.split_once('=').ok_or("write ID=HOST:PORT, such as 2=10.0.1.2:7400")?;
+    let id: NonZeroU64 = id.parse().map_err(|_| format!("{id:?} is not the id of a broker"))?;
+    let address = address.parse::<Address>().map_err(|error| error.to_string())?;
+    Ok((BrokerId(id.get()), address))
+}
+
+fn readdress_members(
+    data: &Path,
+    addresses: &[(BrokerId, Address)],
+    is_confirmed: bool,
+) -> Result<(), CliError> {
+    if !is_confirmed {
+        return Err(CliExitCode::Usage.with_message(
+            "the addresses were not changed: if brokers still run at the old addresses, two clusters would issue the \
+             same ids. Stop them for good, and pass --originals-stopped to confirm",
+        ));
+    }
+
+    let id = readdress(data, addresses).map_err(to_failure)?;
+    buffered_stdout::print(&format!(
+        "broker {id} uses the new addresses from its next start on\n\nRun the same command for the other brokers. \
+         Check the `listen` setting of each, start them, and put the new addresses into the clients' context files.\n"
+    ))
 }
 
 async fn change_member(client: &Client, id: u64, change: MemberChange) -> Result<(), CliError> {
@@ -334,7 +397,7 @@ async fn list_members(client: &Client, format: OutputFormat) -> Result<(), CliEr
 
 /// Adds a broker as a learner, optionally as the replacement of another broker.
 async fn add_member(
-    dir: &std::path::Path,
+    dir: &Path,
     address: Option<Address>,
     replaces: Option<u64>,
     global: &GlobalArgs,

@@ -8,7 +8,7 @@ use std::time::Duration;
 use sequor_cli_common::{
     cluster_status::{
         BrokerStatusRow, KnownBrokers, apply_status_timeouts, check_no_divergence, check_no_lost_commits,
-        describe_resource_shortage, find_quorum_leader, raft_role_name,
+        describe_resource_shortage, duplicate_processes, find_quorum_leader, raft_role_name,
     },
     connection,
     exit_codes::{CliError, CliExitCode},
@@ -148,7 +148,12 @@ fn render(rows: &[BrokerStatusRow]) -> String {
         ];
         table.add_row(style, cells);
     }
-    table.render_text(5..11)
+
+    let mut text = table.render_text(5..11);
+    for duplicate in duplicate_processes(rows) {
+        text += &format!("{}: run `sequor check`\n", sanitize(&duplicate.to_string()));
+    }
+    text
 }
 
 #[cfg(test)]

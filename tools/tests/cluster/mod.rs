@@ -17,6 +17,7 @@ use std::{
 };
 
 use rustix::process::{Pid, Signal, kill_process};
+use sequor_broker::setup::ClusterDir;
 use sequor_cli::local_cluster::cluster::LocalCluster;
 use sequor_cli_common::{
     cluster_status::{BrokerStatusRow, find_quorum_leader},
@@ -157,7 +158,22 @@ impl Cluster {
             .output()
             .unwrap();
         assert!(init_output.status.success(), "{init_output:?}");
+        Self::open(dir, count)
+    }
 
+    /// Copies the files of the brokers, which must be stopped, without their logs.
+    pub(crate) fn copy(&self) -> Self {
+        let dir = tempfile::tempdir().unwrap();
+        assert!(
+            Command::new("cp").arg("-a").arg(self.path("made")).arg(dir.path()).status().unwrap().success()
+        );
+        for id in 1..=self.created_broker_count {
+            fs::write(dir.path().join(format!("made/broker-{id}.log")), "").unwrap();
+        }
+        Self::open(dir, self.created_broker_count)
+    }
+
+    fn open(dir: TempDir, count: usize) -> Self {
         let mut brokers = LocalCluster::open(&dir.path().join("made")).unwrap();
         brokers.set_broker_binary(Path::new(env!("CARGO_BIN_EXE_sequor")));
         sequor_variables().for_each(|name| brokers.remove_env_var(name));
@@ -181,6 +197,24 @@ impl Cluster {
     pub(crate) fn launch(&mut self, broker: usize) {
         self.brokers.set_config_override(broker_id_at(broker), "segment_bytes", SEGMENT_BYTES.to_string());
         self.brokers.start_broker(broker_id_at(broker)).unwrap();
+    }
+
+    /// Starts a broker that listens on `address` from now on.
+    pub(crate) fn launch_at(&mut self, broker: usize, address: &str) {
+        self.brokers.set_config_override(broker_id_at(broker), "listen", address);
+        self.launch(broker);
+    }
+
+    /// Starts a broker on a free port, and returns its address.
+    pub(crate) fn launch_at_free_address(&mut self, broker: usize) -> String {
+        let address = free_listen_addresses(1);
+        self.launch_at(broker, &address);
+        address
+    }
+
+    /// Returns a broker's address in the context file.
+    pub(crate) fn address(&self, broker: usize) -> String {
+        ClusterDir::open(&self.path("made")).unwrap().brokers()[broker].1.to_string()
     }
 
     /// Starts the broker that `member add` or `member replace` has created last. It has the next id.
@@ -312,10 +346,29 @@ impl Cluster {
         }
     }
 
+    /// Waits until `sequor check` has a critical finding that starts with `text`, and returns its output.
+    pub(crate) fn wait_for_critical_finding(&self, text: &str) -> String {
+        wait_for(text, || {
+            let output = self.run(CHECK);
+            let findings = String::from_utf8_lossy(&output.stdout).into_owned();
+            (exit_code_of(&output) == 2 && findings.contains(&format!("CRITICAL {text}"))).then_some(findings)
+        })
+    }
+
+    /// Returns what all processes of a broker have logged.
+    pub(crate) fn log(&self, broker: usize) -> String {
+        fs::read_to_string(self.path(&format!("made/broker-{}.log", broker + 1))).unwrap_or_default()
+    }
+
+    /// Waits until a broker has logged `text`.
+    pub(crate) fn wait_for_log(&self, broker: usize, text: &str) {
+        wait_for(text, || self.log(broker).find(text));
+    }
+
     /// Returns the ends of the brokers' logs, for the message of a failed test.
     pub(crate) fn broker_log_tails(&self) -> String {
         let log = |id: usize| {
-            let text = fs::read_to_string(self.path(&format!("made/broker-{id}.log"))).unwrap_or_default();
+            let text = self.log(id - 1);
             let lines: Vec<_> = text.lines().collect();
             format!("broker {id}:\n{}\n", lines[lines.len().saturating_sub(20)..].join("\n"))
         };

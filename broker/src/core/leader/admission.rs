@@ -108,6 +108,7 @@ impl Leader {
         if !context.request_queue.has_ready_request() && context.replica.has_proposal_capacity() {
             internal.propose_due_operations(context);
         }
+        internal.propose_pending_addresses(context);
         internal.propose_trims_and_relocations(context);
     }
 

@@ -1,6 +1,6 @@
 //! The parts of the core that the leader borrows for one event-loop iteration.
 
-use sequor_protocol::{BrokerCounters, limits::ENTRY_BYTES_MAX};
+use sequor_protocol::{BrokerCounters, Member, limits::ENTRY_BYTES_MAX};
 
 use super::{pending_responses::PendingResponses, request_queue::RequestQueue};
 use crate::core::{
@@ -33,6 +33,7 @@ pub(in crate::core) struct LeaderContext<'a> {
     pub clients: &'a ClientRegistry,
     pub log_pins: &'a LogPins,
     pub outgoing_snapshots: &'a OutgoingSnapshots,
+    pub pending_addresses: &'a [Member],
     pub work_budget: &'a WorkBudget,
     pub injected_panics: &'a InjectedPanics,
     pub replica: &'a mut Replica,

@@ -1,5 +1,5 @@
 //! The operations that the leader proposes without a client request: session extensions and expiries, expiries of
-//! transactions, trims, relocations, and the final steps of a membership change.
+//! transactions, trims, relocations, offline address changes, and the final steps of a membership change.
 //!
 //! If an internal operation panics, the leader retries it with backoff (`retry_after_panic.rs`) and continues with the
 //! others.
@@ -13,7 +13,7 @@ use sequor_state::{
 
 use super::{
     LeaderContext,
-    membership::should_finish_membership_change,
+    membership::{address_changes, should_finish_membership_change},
     next_entry_builder::EntryDraft,
     proposer::Proposer,
     retry_after_panic::{InternalOperation, PanicBackoffs},
@@ -51,6 +51,15 @@ impl InternalProposer<'_> {
 
         self.propose_session_extensions(context);
         self.propose_session_expiries(context);
+    }
+
+    /// Registers the addresses that an operator has changed offline, in one entry.
+    pub(super) fn propose_pending_addresses(&mut self, context: &mut LeaderContext<'_>) {
+        let Some(machine) = self.proposer.speculative_machine() else { return };
+        let changes = address_changes(machine.members(), context.pending_addresses);
+        if !changes.is_empty() && context.replica.can_write_essential_entries() {
+            self.propose_internal_entry(context, InternalOperation::RegisterAddresses, &changes);
+        }
     }
 
     /// Proposes the trims, relocations and expiries of transactions that are due. Requests cannot postpone them, or a

@@ -13,9 +13,9 @@
 //! ends as soon as it is applied.
 
 use sequor_protocol::{
-    BrokerId, ChangeMemberRequest, FeatureLevelError, MemberChange, MembershipError, Rejection,
+    BrokerId, ChangeMemberRequest, FeatureLevelError, Member, MemberChange, MembershipError, Rejection,
 };
-use sequor_state::{cluster::members::ClusterMembership, state_machine::StateMachine};
+use sequor_state::{cluster::members::ClusterMembership, ops::Operation, state_machine::StateMachine};
 
 use super::LeaderContext;
 use crate::core::applied_state::outgoing_snapshots::snapshot_progress;
@@ -123,6 +123,32 @@ pub(super) fn should_finish_membership_change(
         context.replica.transfer_leadership_to(context.now, members.voters());
     }
     !is_leaving
+}
+
+/// Returns the operations that give the members their `pending` addresses. Returns none while another change is in
+/// progress, or if a member that does not move has one of the addresses.
+pub(super) fn address_changes(members: &ClusterMembership, pending: &[Member]) -> Vec<Operation> {
+    let moves = |new: &&Member| members.get(new.id).is_some_and(|old| old.member.address != new.address);
+    let moving: Vec<_> = pending.iter().filter(moves).collect();
+    if moving.is_empty() || members.is_change_in_progress() {
+        return Vec::new();
+    }
+
+    let set_address = |member, address| {
+        Operation::ChangeMember(ChangeMemberRequest { member, change: MemberChange::SetAddress { address } })
+    };
+    let mut operations = Vec::new();
+    for old in members.iter().map(|entry| &entry.member) {
+        if moving.iter().any(|new| new.address == old.address) {
+            if !moving.iter().any(|new| new.id == old.id) {
+                return Vec::new();
+            }
+            // No two members may share an address, so this member releases its address first.
+            operations.push(set_address(old.id, format!("broker-{}.invalid:1", old.id)));
+        }
+    }
+    operations.extend(moving.iter().map(|new| set_address(new.id, new.address.clone())));
+    operations
 }
 
 fn is_leaving_cluster(context: &LeaderContext<'_>, members: &ClusterMembership) -> bool {

@@ -25,6 +25,8 @@ pub(super) enum InternalOperation {
     RecoveryPause,
     TransactionExpiry,
     SettleMembers,
+    /// The registration of the addresses that an operator has changed offline.
+    RegisterAddresses,
 }
 
 impl InternalOperation {
@@ -37,6 +39,7 @@ impl InternalOperation {
             Self::RecoveryPause => "RecoveryPause",
             Self::TransactionExpiry => "TransactionExpiry",
             Self::SettleMembers => "SettleMembers",
+            Self::RegisterAddresses => "RegisterAddresses",
         }
     }
 

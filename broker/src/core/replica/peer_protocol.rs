@@ -77,8 +77,8 @@ pub struct PeerHello {
     pub broker: BrokerId,
     /// The incarnation of the sender's data directory.
     pub incarnation: Incarnation,
-    /// A random ID that the sender generates at each start. If a peer reports a different boot ID than before, the old
-    /// connection belongs to a process that no longer runs.
+    /// A random ID that the sender generates at each start. It distinguishes a restarted process from the previous one,
+    /// and a copy of a broker from the original.
     pub boot_id: u64,
     /// The newest feature level that the sender supports.
     pub feature_level: u16,
@@ -86,15 +86,24 @@ pub struct PeerHello {
     pub first_index: u64,
     /// Index, term and chain checksum of the last entry in the sender's log.
     pub last_entry: (u64, u64, u32),
+    /// The sender's address according to its own log. `None` until it has applied the entry that adds it.
+    pub registered_address: Option<RegisteredAddress>,
+}
+
+/// The address of a member in the committed membership.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RegisteredAddress {
+    /// The address, as `HOST:PORT`.
+    pub address: String,
+    /// An index at which the member had this address.
+    pub index: u64,
 }
 
 impl PeerHello {
     /// Encodes the handshake message.
     #[must_use]
     pub fn encode(&self) -> Bytes {
-        postcard::to_stdvec(self)
-            .expect("a hello has a fixed layout, and writing to memory cannot fail")
-            .into()
+        postcard::to_stdvec(self).expect("writing to memory cannot fail").into()
     }
 
     /// Decodes a handshake message.

@@ -551,11 +551,16 @@ impl MetricsBuilder {
         let help = "Client connection attempts that this broker has rejected.";
         self.add_family("sequor_clients_rejected_total", help, MetricType::Counter, rejections);
         let rejected = snapshot.is_connected_by_peer.iter().map(|(peer, _)| {
-            let is_rejected =
-                snapshot.connections.peers_rejected.iter().any(|rejected| rejected.peer == *peer);
+            let is_rejected = snapshot
+                .connections
+                .peers_rejected
+                .iter()
+                .any(|rejected| rejected.peer == *peer)
+                || snapshot.connections.duplicate_processes.iter().any(|duplicate| duplicate.peer == *peer);
             ([("peer", peer.to_string())], u64::from(is_rejected))
         });
-        let help = "Whether this broker rejects the peer's certificate or data directory.";
+        let help =
+            "Whether this broker rejects the peer's certificate or data directory, or a duplicate of it.";
         self.add_gauge("sequor_peer_rejected", help, rejected);
 
         let peers = snapshot

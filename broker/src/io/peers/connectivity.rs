@@ -4,9 +4,13 @@
 //! in the membership and changed with `sequor member move`. The two may differ on purpose, behind a port mapping or a
 //! proxy. Otherwise the difference is a mistake, which goes unnoticed while the other brokers form a quorum.
 
-use std::net::SocketAddr;
+use std::{net::SocketAddr, rc::Rc};
 
 use sequor_transport::address::{Address, canonical};
+use tokio::time::sleep;
+
+use super::PeerConnections;
+use crate::io::limits::NO_LEADER_ADVICE_DELAY;
 
 /// Returns whether a socket bound to `local_address` receives packets sent to `target`. A socket on `0.0.0.0` or `[::]`
 /// matches every IP address; this does not check which ones the machine has.
@@ -41,8 +45,36 @@ pub(in crate::io) async fn warn_on_address_mismatch(local_address: SocketAddr, a
     if !is_reachable(local_address, &advertised, resolved) {
         tracing::warn!(%local_address, %advertised,
             "the advertised address of this broker differs from the address that it listens on: without a port \
-             mapping, clients cannot reach it. Set `listen` to the advertised address or to [::] with its port, \
-             or update the advertised address with `sequor member move`");
+             mapping, the other brokers reject it. If it is a copy of another broker, stop it. Otherwise set `listen` \
+             to the advertised address or to [::] with its port, or update the advertised address with `sequor \
+             member move`. If the cluster has no leader, use `sequor member readdress`");
+    }
+}
+
+/// Logs the unreachable peers, and how to change their addresses, once for each long period without a leader.
+pub(in crate::io) async fn advise_without_leader(peers: Rc<PeerConnections>) {
+    let mut had_leader = false;
+    let mut has_logged = false;
+    loop {
+        sleep(NO_LEADER_ADVICE_DELAY).await;
+        let has_leader = peers.broker.core().leader().is_some();
+        if std::mem::replace(&mut had_leader, has_leader) || has_leader {
+            has_logged = false;
+            continue;
+        }
+
+        let links = peers.links.borrow();
+        let unreachable = links.iter().filter(|(_, link)| !link.is_connected());
+        let unreachable: Vec<_> =
+            unreachable.map(|(peer, link)| format!("{peer}={}", link.address())).collect();
+        if !unreachable.is_empty() && !std::mem::replace(&mut has_logged, true) {
+            tracing::warn!(
+                unreachable = unreachable.join(" "),
+                "this broker has no leader, and no connection to some members. Start them, or check the network. If \
+                 their addresses have changed, stop all brokers and run `sequor member readdress`: see \
+                 docs/operations.md#change-all-addresses"
+            );
+        }
     }
 }
 

@@ -3,17 +3,21 @@
 //! TLS has already proven that the peer holds the key of a member. The hello adds what a certificate cannot: the
 //! cluster and the timeline that the data belongs to, the incarnation of the data directory (see
 //! `peer_incarnations.rs`), and the boot ID of the process. Both brokers check the hello before they send or accept any
-//! Raft message.
+//! Raft message. The handshake of an incoming connection changes no state, because its process is not verified yet (see
+//! `verification.rs`).
+
+use std::cell::RefCell;
 
 use quinn::{Connection, ConnectionError, RecvStream, SendStream, WriteError};
-use sequor_protocol::{BrokerId, Incarnation};
+use sequor_protocol::BrokerId;
 use sequor_transport::close_codes::CloseCode;
 use sequor_wal::LogEnd;
 use thiserror::Error;
 use tokio::time::timeout;
 
 use super::{
-    peer_incarnations::IncarnationPinError,
+    address_book::AddressBook,
+    peer_incarnations::{IncarnationPinError, IncarnationPins},
     stream_framing::{MessageReader, PeerStreamError, with_length_prefix},
 };
 use crate::{
@@ -106,8 +110,11 @@ pub(in crate::io) trait LocalPeer {
     /// Returns the handshake message to send to the peer.
     fn peer_hello(&self) -> PeerHello;
 
-    /// Compares a peer's incarnation with the recorded one, or records it at the first contact.
-    fn check_pin(&self, peer: BrokerId, incarnation: Incarnation) -> Result<(), IncarnationPinError>;
+    /// Returns the pinned incarnations of the peers.
+    fn incarnation_pins(&self) -> &RefCell<IncarnationPins>;
+
+    /// Returns the addresses of the members.
+    fn address_book(&self) -> &RefCell<AddressBook>;
 
     /// Returns the state to report to a peer that has lost its vote, or `None` if this broker has no running core.
     fn raft_state_report(&self) -> Option<RaftStateReport> {
@@ -135,22 +142,31 @@ pub(in crate::io) async fn initiate(
     let handshake = async {
         let (mut send, recv) = connection.open_bi().await?;
         send_hello(broker, &mut send).await?;
-        receive_hello(broker, peer, recv).await
+        let hello = receive_hello(broker, peer, recv).await?;
+        broker.incarnation_pins().borrow_mut().check_or_pin(peer, hello.incarnation)?;
+        Ok(hello.boot_id)
     };
     timeout(HANDSHAKE_TIMEOUT, handshake).await.unwrap_or(Err(PeerHandshakeError::Timeout))
 }
 
-/// Performs the handshake on an incoming connection. Returns the peer's boot ID.
+/// Performs the handshake on an incoming connection. Returns the peer's hello.
+///
+/// `connected_boot_id` identifies the process to which the link is connected. Another process is left to the
+/// verification even if its incarnation differs, so that a duplicate is not reported as a lost disk of the original.
 pub(in crate::io) async fn accept(
     broker: &dyn LocalPeer,
     peer: BrokerId,
     connection: &Connection,
-) -> Result<u64, PeerHandshakeError> {
+    connected_boot_id: Option<u64>,
+) -> Result<PeerHello, PeerHandshakeError> {
     let handshake = async {
         let (mut send, recv) = connection.accept_bi().await?;
-        let boot_id = receive_hello(broker, peer, recv).await?;
+        let hello = receive_hello(broker, peer, recv).await?;
+        if connected_boot_id.is_none_or(|boot_id| boot_id == hello.boot_id) {
+            broker.incarnation_pins().borrow().check(peer, hello.incarnation)?;
+        }
         send_hello(broker, &mut send).await?;
-        Ok(boot_id)
+        Ok(hello)
     };
     timeout(HANDSHAKE_TIMEOUT, handshake).await.unwrap_or(Err(PeerHandshakeError::Timeout))
 }
@@ -164,13 +180,12 @@ async fn receive_hello(
     broker: &dyn LocalPeer,
     peer: BrokerId,
     recv: RecvStream,
-) -> Result<u64, PeerHandshakeError> {
+) -> Result<PeerHello, PeerHandshakeError> {
     let mut messages = MessageReader::new(recv, PEER_HELLO_BYTES_MAX);
     let bytes = messages.next().await?.ok_or(PeerHandshakeError::NoHello)?;
     let hello = PeerHello::decode(&bytes)?;
     validate_hello(&hello, &broker.peer_hello(), peer)?;
-    broker.check_pin(peer, hello.incarnation)?;
-    Ok(hello.boot_id)
+    Ok(hello)
 }
 
 fn validate_hello(hello: &PeerHello, own: &PeerHello, peer: BrokerId) -> Result<(), PeerHandshakeError> {

@@ -2,31 +2,42 @@
 //!
 //! | peer | outgoing link | incoming connections |
 //! |---|---|---|
-//! | a member | to its address in the membership | accepted |
+//! | a member | to its address in the membership | accepted from the process that responds there |
 //! | a removed member | closed with the code "removed" | closed with the same code |
-//! | not known yet | to the address it connected from | accepted |
+//! | not known yet | to the registered address in its hello | as for a member |
 //!
 //! A new broker starts with the initial membership of the cluster, and may know none of the current members. So the
-//! leader connects to it, and it connects back to that address.
+//! leader connects to it, and it connects back to the address that the leader announces (`address_book.rs`).
 
 pub(super) mod activity;
+pub(super) mod address_book;
 pub(super) mod connectivity;
 pub(super) mod handshake;
 pub(super) mod inbound_connection;
 pub(super) mod outbound_connection;
 pub(super) mod peer_incarnations;
+pub(super) mod readdress;
 pub(super) mod stream_framing;
+pub(super) mod verification;
 
-use std::{cell::RefCell, collections::BTreeMap, net::SocketAddr, rc::Rc, sync::Arc};
+use std::{
+    cell::{Cell, RefCell},
+    collections::BTreeMap,
+    net::SocketAddr,
+    rc::Rc,
+    sync::Arc,
+    time::Instant,
+};
 
-use outbound_connection::{PeerLink, close_as_removed};
+use handshake::LocalPeer as _;
+use outbound_connection::PeerLink;
 use quinn::Connection;
-use sequor_protocol::BrokerId;
+use sequor_protocol::{BrokerId, BrokerReadiness, DuplicateProcess, Member};
 use sequor_state::cluster::members::ClusterMembership;
 use sequor_transport::close_codes::CloseCode;
 
-use super::shared_broker_state::Broker;
-use crate::core::PeerMessage;
+use super::{error_chain::format_error_chain, shared_broker_state::Broker};
+use crate::core::{BrokerCore, PeerHello, PeerMessage};
 
 /// The outgoing links and the incoming connections of all peers.
 #[derive(Debug)]
@@ -36,6 +47,8 @@ pub(super) struct PeerConnections {
     inbound: RefCell<BTreeMap<BrokerId, Connection>>,
     /// The membership that the links were last updated to.
     members: RefCell<Option<Arc<ClusterMembership>>>,
+    /// Whether this broker had a leader and was not catching up at the last update.
+    is_up_to_date: Cell<bool>,
 }
 
 impl PeerConnections {
@@ -46,9 +59,13 @@ impl PeerConnections {
             links: RefCell::default(),
             inbound: RefCell::default(),
             members: RefCell::default(),
+            is_up_to_date: Cell::new(false),
         };
-        let members = Arc::clone(broker.core().state().members());
-        peers.update_members(members);
+
+        let pending = broker.address_book().borrow().pending().clone();
+        let mut core = broker.core();
+        core.set_pending_addresses(pending.into_iter().map(|(id, address)| Member { id, address }).collect());
+        peers.update_members(&mut core);
         Rc::new(peers)
     }
 
@@ -72,23 +89,54 @@ impl PeerConnections {
         Some(self.links.borrow().get(&peer)?.connection()?.remote_address())
     }
 
+    /// Returns the processes that keep connecting with the identity of a peer, and are rejected.
+    pub(super) fn duplicate_processes(&self) -> Vec<DuplicateProcess> {
+        self.links.borrow().values().flat_map(|link| link.verifier.duplicates()).collect()
+    }
+
     /// Queues a message for a peer. Returns `false` if it was dropped.
     pub(super) fn send(&self, peer: BrokerId, message: &PeerMessage) -> bool {
         self.links.borrow().get(&peer).is_some_and(|link| link.send(message))
     }
 
-    /// Updates the links if the membership has changed.
-    pub(super) fn update_members(&self, members: Arc<ClusterMembership>) {
-        if self.members.borrow().as_ref().is_some_and(|known| Arc::ptr_eq(known, &members)) {
-            return;
-        }
+    /// Updates the addresses and the links if the membership has changed.
+    pub(super) fn update_members(&self, core: &mut BrokerCore) {
+        let readiness = core.readiness();
+        let is_up_to_date = core.leader().is_some() && readiness != BrokerReadiness::CatchingUp;
+        let was_up_to_date = self.is_up_to_date.replace(is_up_to_date);
+        let members = Arc::clone(core.state().members());
+        let has_changed = self.members.borrow().as_ref().is_none_or(|known| !Arc::ptr_eq(known, &members));
 
-        let own = self.broker.id();
-        for peer in members.iter().map(|entry| &entry.member).filter(|member| member.id != own) {
-            let known = self.links.borrow().get(&peer.id).cloned();
-            match known {
-                Some(link) => link.set_address(&peer.address),
-                None => self.open_link(peer.id, &peer.address),
+        let mut book = self.broker.address_book().borrow_mut();
+        let has_moved = has_changed && book.record_members(&members, core.applied_index());
+        let has_finished = book.finish_pending(readiness == BrokerReadiness::Ready, Instant::now());
+        if has_finished {
+            core.set_pending_addresses(Vec::new());
+        }
+        if (has_moved || has_finished)
+            && let Err(error) = book.save(&*self.broker.disk())
+        {
+            tracing::warn!(
+                error = format_error_chain(&error),
+                "cannot store the members' addresses; after a restart, this broker first uses the previous ones"
+            );
+        }
+        drop(book);
+
+        if has_changed || has_finished {
+            self.update_links(members, was_up_to_date);
+        }
+    }
+
+    /// Opens, redirects and closes links. A peer that has only just been moved keeps its connection, so that an
+    /// operator can restart it afterwards, or correct a wrong address. If this broker learns of the move late, the
+    /// process at the old address may have been replaced long ago.
+    fn update_links(&self, members: Arc<ClusterMembership>, is_recent_change: bool) {
+        for entry in members.iter() {
+            if let Some(link) = self.update_link(entry.member.id)
+                && !is_recent_change
+            {
+                link.revoke_if_moved();
             }
         }
 
@@ -100,35 +148,50 @@ impl PeerConnections {
             keep
         });
 
-        self.inbound.borrow_mut().retain(|peer, connection| {
-            let keep = !members.has_left(*peer);
-            if !keep {
-                close_as_removed(connection);
-            }
-            keep
-        });
+        self.inbound.borrow_mut().retain(|peer, _| !members.has_left(*peer));
         self.members.replace(Some(members));
     }
 
-    fn open_link(&self, peer: BrokerId, address: &str) {
-        let link = Rc::new(PeerLink::new(peer, address));
-        self.links.borrow_mut().insert(peer, Rc::clone(&link));
-        self.broker.spawn(link.keep_connected(Rc::clone(&self.broker)));
+    /// Opens the link to a peer, or updates its address. Returns `None` for this broker, and for an unknown address.
+    fn update_link(&self, peer: BrokerId) -> Option<Rc<PeerLink>> {
+        let address =
+            self.broker.address_book().borrow().address_of(peer).filter(|_| peer != self.broker.id())?;
+        let mut links = self.links.borrow_mut();
+        let link = links.entry(peer).or_insert_with(|| {
+            let link = Rc::new(PeerLink::new(peer, &address));
+            self.broker.spawn(Rc::clone(&link).keep_connected(Rc::clone(&self.broker)));
+            link
+        });
+        link.set_address(&address);
+        Some(Rc::clone(link))
     }
 
-    /// Records an incoming connection from a peer with the boot ID `boot_id`, and closes the peer's previous
-    /// connection.
-    pub(super) fn record_inbound_connection(&self, peer: BrokerId, boot_id: u64, connection: &Connection) {
-        if let Some(older) = self.inbound.borrow_mut().insert(peer, connection.clone()) {
-            CloseCode::Replaced.close(&older, "replaced by a newer connection");
+    /// Returns the link that verifies the sender of a hello, or `None` if the sender has no known address.
+    fn link_for_hello(&self, hello: &PeerHello) -> Option<Rc<PeerLink>> {
+        let peer = hello.broker;
+        if self.broker.is_removed_peer(peer) {
+            return None;
         }
 
-        let from = connection.remote_address();
-        if !self.links.borrow().contains_key(&peer) {
-            self.open_link(peer, &from.to_string());
+        if let Some(announced) = &hello.registered_address {
+            let mut book = self.broker.address_book().borrow_mut();
+            // A broker that is up to date learns of a move from its leader. A learner never drops a leader that has
+            // become unreachable, so the link to the leader must be connected too.
+            let is_reachable =
+                |leader| leader == self.broker.id() || self.connected_address(leader).is_some();
+            let follows_log =
+                self.is_up_to_date.get() && self.broker.core().leader().is_some_and(is_reachable);
+            if !follows_log || book.address_of(peer).is_none() {
+                book.record_announcement(peer, announced);
+            }
         }
-        if let Some(link) = self.links.borrow().get(&peer) {
-            link.record_inbound_connection(boot_id, from, connection.rtt());
+        self.update_link(peer)
+    }
+
+    /// Records the connection on which a peer sends its messages, and closes the previous one.
+    fn record_inbound_connection(&self, peer: BrokerId, connection: &Connection) {
+        if let Some(older) = self.inbound.borrow_mut().insert(peer, connection.clone()) {
+            CloseCode::Replaced.close(&older, "replaced by a newer connection");
         }
     }
 }

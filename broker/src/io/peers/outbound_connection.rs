@@ -12,8 +12,9 @@
 //!
 //! A peer that was killed and restarted does not respond on the old connection. Two followers rarely exchange messages,
 //! so they would notice the dead connection only when one of them starts an election. But a restarted peer connects to
-//! this broker immediately, and its hello carries a new boot ID. This broker then abandons the old connection. It also
-//! skips the current backoff, and restarts a connection attempt that started before the peer was up.
+//! this broker immediately, and its hello carries a new boot ID. This broker then dials the registered address again,
+//! and replaces the old connection if another process responds (`verification.rs`). It also skips the current backoff,
+//! and restarts a connection attempt that started before the peer was up.
 //!
 //! The link's timeouts grow with the round-trip time of the peer's connections. Otherwise two distant brokers would
 //! restart each other's attempts for ever.
@@ -21,17 +22,13 @@
 //! When this broker reloads its certificates, the link reconnects with them. The old connection carries messages until
 //! the new one is established. If the peer rejects the new certificate, the old connection stays in use.
 //!
-//! The link also tries the address from which the peer last connected, which works because a broker dials from the
-//! socket on which it listens. So a peer whose address has changed is found even before the membership is updated.
-//!
-//! The exception is a peer that responds only to another source port. Retries from the same port would keep a stale NAT
-//! entry alive for ever.
+//! A broker dials from the socket on which it listens, unless the peer responds only to another source port. Retries
+//! from the same port would keep a stale NAT entry alive for ever.
 
 use std::{
     cell::{Cell, RefCell},
     convert::Infallible,
     net::SocketAddr,
-    pin::pin,
     rc::Rc,
     time::{Duration, Instant},
 };
@@ -54,8 +51,9 @@ use tokio::{
 
 use super::{
     connectivity,
-    handshake::{self, PeerHandshakeError},
+    handshake::{self, LocalPeer, PeerHandshakeError},
     stream_framing::{stream_kind_byte, with_length_prefix},
+    verification::{ProcessVerifier, VerifiedProcess},
 };
 use crate::{
     core::{PeerMessage, PeerStreamKind},
@@ -133,9 +131,12 @@ pub(in crate::io) enum LinkError {
     /// The handshake failed.
     #[error("the handshake with the peer failed")]
     Handshake(#[from] PeerHandshakeError),
-    /// The peer's process has restarted.
-    #[error("the peer has restarted")]
-    PeerRestarted,
+    /// The peer was dialed at an address that is no longer its own.
+    #[error("the peer's address has changed")]
+    AddressChanged,
+    /// The peer does not count this process as a member, for the given reason.
+    #[error("the peer rejects this broker: {0}")]
+    SelfUnverified(String),
     /// The peer reports that this broker was removed from the cluster.
     #[error("this broker was removed from the cluster")]
     SelfRemoved,
@@ -149,10 +150,9 @@ pub(in crate::io) enum LinkError {
 
 /// A connection to a peer that has completed the handshake.
 #[derive(Debug)]
-struct EstablishedConnection {
-    connection: Connection,
-    /// The boot ID of the peer's process.
-    boot_id: u64,
+pub(in crate::io) struct EstablishedConnection {
+    pub(in crate::io) connection: Connection,
+    pub(in crate::io) process: VerifiedProcess,
     established_at: UnixTime,
     /// The credentials with which the connection was established.
     credentials: Rc<Credentials>,
@@ -161,10 +161,11 @@ struct EstablishedConnection {
 /// The outgoing link to one peer.
 #[derive(Debug)]
 pub(in crate::io) struct PeerLink {
-    peer: BrokerId,
+    pub(super) peer: BrokerId,
     address: RefCell<String>,
-    /// The address from which the peer last connected.
-    last_source_address: Cell<Option<SocketAddr>>,
+    pub(in crate::io) verifier: ProcessVerifier,
+    /// The socket address of `address` at which the peer last responded.
+    last_remote_address: Cell<Option<SocketAddr>>,
     connection: RefCell<Option<Connection>>,
     /// The socket addresses that this broker last tried for the peer.
     candidate_addresses: RefCell<Vec<SocketAddr>>,
@@ -175,12 +176,10 @@ pub(in crate::io) struct PeerLink {
     bulk_queue: PeerSendQueue,
     /// The boot ID of the connected peer process, or `None` if there is no connection.
     connected_boot_id: Cell<Option<u64>>,
-    /// Notified when a new process of the peer connects to this broker, which means that the peer has started or
-    /// restarted.
+    /// Notified when a new process of the peer connects to this broker, and when the peer's address changes.
     peer_started_signal: Notify,
     /// Whether the peer was removed from the cluster.
     is_removed: Cell<bool>,
-    removal_signal: Notify,
 }
 
 /// A size-bounded queue of the framed messages for one peer stream, oldest first.
@@ -198,7 +197,8 @@ impl PeerLink {
         Self {
             peer,
             address: RefCell::new(address.to_owned()),
-            last_source_address: Cell::new(None),
+            verifier: ProcessVerifier::default(),
+            last_remote_address: Cell::new(None),
             connection: RefCell::default(),
             candidate_addresses: RefCell::default(),
             resolver: DnsResolver::default(),
@@ -208,7 +208,6 @@ impl PeerLink {
             connected_boot_id: Cell::new(None),
             peer_started_signal: Notify::new(),
             is_removed: Cell::new(false),
-            removal_signal: Notify::new(),
         }
     }
 
@@ -222,9 +221,30 @@ impl PeerLink {
         self.connection.borrow().clone()
     }
 
-    /// Updates the peer's address from the membership. A working connection is kept.
+    /// Returns the boot ID of the process to which the link is connected.
+    pub(super) fn connected_boot_id(&self) -> Option<u64> {
+        self.connected_boot_id.get()
+    }
+
+    /// Returns the address that the link dials.
+    pub(super) fn address(&self) -> String {
+        self.address.borrow().clone()
+    }
+
+    /// Updates the peer's address. A working connection is kept until another process responds at the new address.
     pub(in crate::io) fn set_address(&self, address: &str) {
-        address.clone_into(&mut self.address.borrow_mut());
+        if self.address.replace(address.to_owned()) != address {
+            self.last_remote_address.set(None);
+            self.peer_started_signal.notify_waiters();
+        }
+        if !self.is_connected() {
+            self.revoke_if_moved();
+        }
+    }
+
+    /// Ends the connections to and from a process that was verified at a previous address of the peer.
+    pub(super) fn revoke_if_moved(&self) {
+        self.verifier.revoke_unless_at(&self.address.borrow());
     }
 
     /// Returns whether this is a known address of the peer.
@@ -237,19 +257,19 @@ impl PeerLink {
     /// Shuts the link down permanently, and notifies the peer that it was removed from the cluster.
     pub(in crate::io) fn mark_removed(&self) {
         self.is_removed.set(true);
-        self.removal_signal.notify_waiters();
+        self.verifier.revoke();
     }
 
-    /// Records that the peer has connected to this broker from `from`, with the boot ID `boot_id`.
-    pub(in crate::io) fn record_inbound_connection(
-        &self,
-        boot_id: u64,
-        from: SocketAddr,
-        round_trip: Duration,
-    ) {
-        self.last_source_address.set(Some(from));
-        self.round_trip.set(round_trip);
-        if self.connected_boot_id.get() != Some(boot_id) {
+    /// Returns whether the peer was removed from the cluster.
+    pub(super) fn is_removed(&self) -> bool {
+        self.is_removed.get()
+    }
+
+    /// Records that a process has connected to this broker as the peer. A process that was rejected before has no
+    /// effect, or its retries could restart each connection attempt.
+    pub(super) fn record_inbound_connection(&self, boot_id: u64, round_trip: Duration) {
+        if self.connected_boot_id.get() != Some(boot_id) && !self.verifier.was_rejected(boot_id) {
+            self.round_trip.set(round_trip.max(self.round_trip.get()));
             self.peer_started_signal.notify_waiters();
         }
     }
@@ -263,7 +283,7 @@ impl PeerLink {
     }
 
     /// Extends a timeout by the round trips that a connection attempt needs.
-    fn rtt_adjusted_timeout(&self, timeout: Duration) -> Duration {
+    pub(super) fn rtt_adjusted_timeout(&self, timeout: Duration) -> Duration {
         timeout + self.round_trip.get() * PEER_CONNECT_ROUND_TRIPS
     }
 
@@ -280,11 +300,12 @@ impl PeerLink {
         let mut backoff = RECONNECT_BACKOFF_MIN;
         let mut last_error = String::new();
         let mut replacement = None;
+        let mut is_rejected = false;
         while !self.is_removed.get() {
             let connected = match replacement.take() {
                 Some(replacement) => Ok(replacement),
                 None => tokio::select! {
-                    connected = self.connect(&broker) => connected,
+                    connected = self.connect(&*broker, broker.network()) => connected,
                     () = self.wait_until_dial_is_stale() => continue,
                 },
             };
@@ -292,8 +313,10 @@ impl PeerLink {
             let address = self.address.borrow().clone();
             let (error, was_up) = match connected {
                 Ok(established) => {
-                    tracing::info!(peer = %self.peer, address = %established.connection.remote_address(),
-                        "connected to peer");
+                    if !is_rejected {
+                        tracing::info!(peer = %self.peer, address = %established.connection.remote_address(),
+                            "connected to peer");
+                    }
                     match self.run(&broker, &established).await {
                         Ok(next) => {
                             replacement = Some(next);
@@ -317,7 +340,8 @@ impl PeerLink {
             // Log each error only once, because an unreachable peer would flood the log. At shutdown all links end
             // anyway.
             let message = format_error_chain(&error);
-            if !broker.is_stopping() && (was_up || last_error != message) {
+            is_rejected = matches!(error, LinkError::SelfUnverified(_));
+            if !broker.is_stopping() && (was_up && !is_rejected || last_error != message) {
                 if is_graceful_shutdown(&error) {
                     tracing::info!(peer = %self.peer, address, "the peer is shutting down");
                 } else if matches!(error, LinkError::PeerRemoved) {
@@ -329,23 +353,37 @@ impl PeerLink {
             }
 
             backoff = next_backoff(backoff, was_up, &error);
-            if !matches!(error, LinkError::PeerRestarted) {
+            let is_awaited = was_up && !is_rejected && self.verifier.has_request();
+            if !is_awaited && !matches!(error, LinkError::AddressChanged) {
                 // The backoff ends early as soon as the peer is up.
                 let _either = timeout(backoff, self.peer_started_signal.notified()).await;
             }
         }
     }
 
-    /// Connects to the peer and performs the handshake.
-    async fn connect(&self, broker: &Broker) -> Result<EstablishedConnection, LinkError> {
-        let credentials = broker.network().credentials();
-        let connection = self.dial(broker.network(), &credentials).await?;
+    /// Connects to the peer's registered address, and performs the handshake.
+    pub(in crate::io) async fn connect(
+        &self,
+        broker: &dyn LocalPeer,
+        network: &BrokerEndpoint,
+    ) -> Result<EstablishedConnection, LinkError> {
+        let address = self.address();
+        let dialed_at = tokio::time::Instant::now();
+        let credentials = network.credentials();
+        let connection = self.dial(network, &credentials).await?;
         match handshake::initiate(broker, self.peer, &connection).await {
-            Ok(boot_id) => {
-                let since = credentials.tls.time_provider().now();
-                Ok(EstablishedConnection { connection, boot_id, established_at: since, credentials })
+            Ok(_) if self.is_removed() => {
+                close_as_removed(&connection);
+                Err(LinkError::PeerRemoved)
             }
-            Err(_) if is_closed_as_removed(&connection) => Err(LinkError::SelfRemoved),
+            Ok(_) if address != self.address() => Err(LinkError::AddressChanged),
+            Ok(boot_id) => {
+                self.last_remote_address.set(Some(address::canonical(connection.remote_address())));
+                let process = VerifiedProcess { boot_id, address, dialed_at };
+                let established_at = credentials.tls.time_provider().now();
+                Ok(EstablishedConnection { connection, process, established_at, credentials })
+            }
+            Err(_) if let Some(rejection) = remote_rejection(&connection) => Err(rejection),
             // The peer verifies this broker's certificate only after this side has finished its part of the TLS
             // handshake.
             Err(_) if let Some(rejected) = connection.close_reason().and_then(certificate_error) => {
@@ -360,7 +398,7 @@ impl PeerLink {
 
     /// Opens a QUIC connection to the peer, without exchanging handshake messages. If the peer does not respond, tries
     /// a new source port too.
-    pub(in crate::io) async fn dial(
+    async fn dial(
         &self,
         network: &BrokerEndpoint,
         credentials: &Credentials,
@@ -369,7 +407,7 @@ impl PeerLink {
         match from_own_port().await {
             Err(LinkError::Timeout) if let Some(endpoint) = network.open_with_new_port() => {
                 let from_new_port = self.dial_from(&endpoint, network, credentials).await?;
-                // The peer may have started only now. It should then learn the port on which this broker listens.
+                // The peer may have started only now. It recognizes this broker by the port on which it listens.
                 Ok(from_own_port().await.unwrap_or(from_new_port))
             }
             result => result,
@@ -419,18 +457,14 @@ impl PeerLink {
     async fn resolve_addresses(&self, local_address: SocketAddr) -> Result<Vec<SocketAddr>, LinkError> {
         let address = self.address.borrow().clone();
         let found = self.resolver.resolve(&address.parse()?).await;
-        let last_source_address = self.last_source_address.get();
-        let found = match found {
-            Err(source) if last_source_address.is_none() => {
-                return Err(LinkError::Resolve { address, source });
-            }
-            found => found.unwrap_or_default(),
-        };
+        // During a DNS outage, the peer is most likely where its name last led.
+        let found = found.or_else(|error| self.last_remote_address.get().map(|last| vec![last]).ok_or(error));
+        let found = found.map_err(|source| LinkError::Resolve { address: address.clone(), source })?;
 
         let adapt = |candidate| connectivity::match_address_family(local_address, candidate);
         let mut candidates: Vec<_> = found.into_iter().filter_map(adapt).collect();
-        candidates
-            .extend(last_source_address.and_then(adapt).filter(|candidate| !candidates.contains(candidate)));
+        // If a host name has gained the address of a copy, the original keeps its precedence.
+        candidates.sort_by_key(|candidate| Some(*candidate) != self.last_remote_address.get());
         self.candidate_addresses.borrow_mut().clone_from(&candidates);
         if candidates.is_empty() {
             Err(LinkError::Unreachable { address, local_address })
@@ -439,8 +473,8 @@ impl PeerLink {
         }
     }
 
-    /// Writes the queued messages until the connection is lost or the peer restarts. Returns the replacement connection
-    /// if this one was replaced after a certificate reload.
+    /// Writes the queued messages until the connection is lost. Returns the replacement connection if this one was
+    /// replaced after a certificate reload or a restart of the peer.
     async fn run(
         &self,
         broker: &Broker,
@@ -448,41 +482,69 @@ impl PeerLink {
     ) -> Result<EstablishedConnection, LinkError> {
         let connection = &established.connection;
         self.connection.replace(Some(connection.clone()));
-        self.connected_boot_id.set(Some(established.boot_id));
+        let boot_id = established.process.boot_id;
+        self.connected_boot_id.set(Some(boot_id));
+        self.verifier.record_response(&established.process);
 
         let broken = async {
             tokio::select! {
                 error = connection.closed() => error.into(),
-                () = self.peer_started_signal.notified() => LinkError::PeerRestarted,
-                () = self.removal_signal.notified() => LinkError::PeerRemoved,
+                () = self.verifier.wait_until_revoked(boot_id) => LinkError::AddressChanged,
                 never = self.report_round_trips(broker, connection) => match never {},
                 Err(error) = self.write_queued_messages(PeerStreamKind::Urgent, connection) => error,
                 Err(error) = self.write_queued_messages(PeerStreamKind::Bulk, connection) => error,
             }
         };
 
-        let mut replacement = pin!(self.reconnect_after_tls_reload(broker, established));
+        let is_reset = || connection.close_reason() == Some(ConnectionError::Reset);
+        let mut reloaded = Box::pin(self.reconnect_after_tls_reload(broker, established));
+        let mut restarted = Box::pin(self.connect_to_new_process(broker, boot_id));
         let ended = tokio::select! {
             biased;
-            ended = &mut replacement => ended,
-            // The peer closes this connection once it has the replacement, and that close may arrive first.
-            error = broken => if is_closed_as_replaced(connection) {
+            ended = &mut reloaded => ended,
+            ended = &mut restarted => ended,
+            // A restarted peer resets the old connection. The attempt that is under way is faster than a new one.
+            error = broken => if self.verifier.has_request() && is_reset() {
                 let grace = self.rtt_adjusted_timeout(PEER_RESPONSE_GRACE);
-                timeout(grace, replacement).await.unwrap_or(Err(error))
+                timeout(grace, restarted).await.unwrap_or(Err(error))
             } else {
                 Err(error)
             },
         };
 
-        if is_closed_as_removed(connection) {
-            return Err(LinkError::SelfRemoved);
+        if let Some(rejection) = remote_rejection(connection) {
+            return Err(rejection);
         }
-
-        match ended {
-            Err(LinkError::PeerRemoved) => close_as_removed(connection),
-            _ => CloseCode::Done.close(connection, "the link is closing"),
+        if self.is_removed() {
+            close_as_removed(connection);
+            return Err(LinkError::PeerRemoved);
         }
+        CloseCode::Done.close(connection, "the link is closing");
         ended
+    }
+
+    /// Dials the registered address whenever an unverified process has connected, until another process than `boot_id`
+    /// responds there. The current connection stays in use meanwhile, so a copy of the peer cannot interrupt it.
+    async fn connect_to_new_process(
+        &self,
+        broker: &Broker,
+        boot_id: u64,
+    ) -> Result<EstablishedConnection, LinkError> {
+        loop {
+            self.verifier.wait_for_request().await;
+            let connected = tokio::select! {
+                connected = self.connect(broker, broker.network()) => connected,
+                () = self.wait_until_dial_is_stale() => continue,
+            };
+
+            match connected {
+                Ok(same) if same.process.boot_id == boot_id => self.verifier.record_response(&same.process),
+                Ok(_) | Err(LinkError::SelfRemoved | LinkError::Handshake(PeerHandshakeError::Pin(_))) => {
+                    return connected;
+                }
+                Err(_) => _ = timeout(PEER_RESPONSE_GRACE, self.peer_started_signal.notified()).await,
+            }
+        }
     }
 
     /// Reports the connection's round-trip time to the core, now and then periodically.
@@ -515,7 +577,7 @@ impl PeerLink {
                 established.established_at,
             )?;
 
-            let error = match self.connect(broker).await {
+            let error = match self.connect(broker, broker.network()).await {
                 Err(error) if !matches!(error, LinkError::SelfRemoved) => format_error_chain(&error),
                 ended => return ended,
             };
@@ -547,6 +609,7 @@ impl PeerLink {
     fn mark_down(&self, broker: &Broker, was_up: bool) {
         self.connection.take();
         self.connected_boot_id.set(None);
+        self.revoke_if_moved();
         self.urgent_queue.clear();
         self.bulk_queue.clear();
         if was_up {
@@ -601,17 +664,16 @@ pub(in crate::io) fn close_as_removed(connection: &Connection) {
 
 /// Returns whether the remote end closed the connection because this broker was removed from the cluster.
 pub(in crate::io) fn is_closed_as_removed(connection: &Connection) -> bool {
-    is_closed_with(connection, CloseCode::Removed)
+    matches!(remote_rejection(connection), Some(LinkError::SelfRemoved))
 }
 
-/// Returns whether the remote end closed the connection because this broker opened a newer one.
-fn is_closed_as_replaced(connection: &Connection) -> bool {
-    is_closed_with(connection, CloseCode::Replaced)
-}
-
-fn is_closed_with(connection: &Connection, code: CloseCode) -> bool {
-    matches!(connection.close_reason(), Some(ConnectionError::ApplicationClosed(close))
-        if close.error_code == code.code())
+/// Returns the error if the remote end closed the connection because it does not count this process as a member.
+fn remote_rejection(connection: &Connection) -> Option<LinkError> {
+    let ConnectionError::ApplicationClosed(close) = connection.close_reason()? else { return None };
+    if close.error_code == CloseCode::Unverified.code() {
+        return Some(LinkError::SelfUnverified(String::from_utf8_lossy(&close.reason).into_owned()));
+    }
+    (close.error_code == CloseCode::Removed.code()).then_some(LinkError::SelfRemoved)
 }
 
 /// Returns the certificate error if the TLS handshake failed because of a certificate.
@@ -647,9 +709,10 @@ fn is_graceful_shutdown(error: &LinkError) -> bool {
 /// Returns the next reconnect backoff. It doubles with each attempt, and is at its maximum after a rejection.
 fn next_backoff(backoff: Duration, was_up: bool, error: &LinkError) -> Duration {
     match error {
-        LinkError::Handshake(_) | LinkError::WrongRole(_) | LinkError::Certificate { .. } => {
-            RECONNECT_BACKOFF_MAX
-        }
+        LinkError::Handshake(_)
+        | LinkError::WrongRole(_)
+        | LinkError::Certificate { .. }
+        | LinkError::SelfUnverified(_) => RECONNECT_BACKOFF_MAX,
         _ if was_up => RECONNECT_BACKOFF_MIN,
         _ => (backoff * 2).min(RECONNECT_BACKOFF_MAX),
     }
@@ -680,7 +743,7 @@ mod tests {
             link.connected_boot_id.set(connected_boot_id);
             let mut seen = pin!(link.peer_started_signal.notified());
             assert!(!seen.as_mut().enable());
-            link.record_inbound_connection(8, "127.0.0.1:1".parse().unwrap(), Duration::ZERO);
+            link.record_inbound_connection(8, Duration::ZERO);
             let at_once = timeout(Duration::ZERO, seen).await;
             assert_eq!(at_once.is_ok(), is_new_process, "a connection to {connected_boot_id:?}");
         }
@@ -692,8 +755,7 @@ mod tests {
             let link = PeerLink::new(BrokerId(2), "localhost:1");
             let start = tokio::time::Instant::now();
             let round_trip = Duration::from_millis(round_trip_ms);
-            let inbound =
-                async { link.record_inbound_connection(8, "127.0.0.1:1".parse().unwrap(), round_trip) };
+            let inbound = async { link.record_inbound_connection(8, round_trip) };
             tokio::join!(biased; link.wait_until_dial_is_stale(), inbound);
             assert_eq!(start.elapsed(), Duration::from_millis(grace_ms));
         }

@@ -2,8 +2,8 @@
 //!
 //! A vote or an acknowledgement is only as good as the disk that stores it. A broker that returns with a new, empty
 //! disk has lost both, while the cluster still relies on them. Admitting it could lose committed entries. So at the
-//! first contact with a peer, this broker persists the peer's incarnation, before it sends or accepts anything else.
-//! From then on it accepts no other incarnation for that broker ID.
+//! first response from a peer's registered address, this broker persists the peer's incarnation, before it sends or
+//! accepts anything else. From then on it accepts no other incarnation for that broker ID.
 //!
 //! The pinned incarnations are in the file `pins` in the data directory: a section file (see [`sequor_wal::sections`])
 //! with one section per peer.
@@ -106,10 +106,16 @@ impl IncarnationPins {
         peer: BrokerId,
         found: Incarnation,
     ) -> Result<(), IncarnationPinError> {
+        if self.incarnations.contains_key(&peer) { self.check(peer, found) } else { self.add(peer, found) }
+    }
+
+    /// Checks a peer's incarnation against its pin, if it has one.
+    pub(in crate::io) fn check(&self, peer: BrokerId, found: Incarnation) -> Result<(), IncarnationPinError> {
         match self.incarnations.get(&peer) {
-            Some(known) if *known == found => Ok(()),
-            Some(known) => Err(IncarnationPinError::OtherIncarnation { peer, known: *known, found }),
-            None => self.add(peer, found),
+            Some(&known) if known != found => {
+                Err(IncarnationPinError::OtherIncarnation { peer, known, found })
+            }
+            _ => Ok(()),
         }
     }
 

@@ -204,7 +204,7 @@ pub(in crate::io) async fn repair(
     let recovering =
         RecoveringBroker::new(Arc::clone(&disk), &identity, network, incarnation_pins).map_err(Box::new)?;
     if let Some(start) = &start {
-        recovering.add_members(start.state().members().iter().map(|entry| &entry.member));
+        recovering.add_members(start.state().members(), start.last_index());
     }
 
     let settings = startup::log_settings(config, &*disk);

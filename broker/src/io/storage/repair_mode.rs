@@ -1,12 +1,14 @@
 //! A broker that is repairing itself. It has no core, so it neither votes nor acknowledges entries. It sends repair
 //! requests to its peers, and serves theirs (`repair_requests.rs`).
 //!
-//! A repairing broker connects to the members that it knows, and to any peer that connects to it. So it finds its peers
-//! even if it cannot read a checkpoint that lists them.
+//! A repairing broker connects to the members that it knows, and to the registered address of any peer that connects
+//! to it. So it finds its peers even if it cannot read a checkpoint that lists them. Like a running broker, it serves
+//! only verified processes (`peers/verification.rs`).
 
 use std::{
     cell::{Cell, RefCell},
     collections::BTreeMap,
+    future::pending,
     io,
     rc::Rc,
     sync::Arc,
@@ -15,9 +17,9 @@ use std::{
 
 use quinn::Connection;
 use sequor_protocol::{BrokerId, ClusterId, Incarnation, SnapshotProgress, Timeline};
-use sequor_state::{cluster::initial_state::Member, feature_level::supported_feature_level};
+use sequor_state::{cluster::members::ClusterMembership, feature_level::supported_feature_level};
 use sequor_transport::{close_codes::CloseCode, relay::TunnelLayer};
-use sequor_wal::{BrokerIdentity, Disk};
+use sequor_wal::{BrokerIdentity, Disk, Index};
 use tokio::{
     sync::{Mutex, Notify},
     task::spawn_local,
@@ -37,9 +39,11 @@ use crate::{
         },
         monitor::MonitorHandle,
         peers::{
+            address_book::AddressBook,
             handshake::{self, LocalPeer},
-            outbound_connection::{PeerLink, is_closed_as_removed},
-            peer_incarnations::{IncarnationPinError, IncarnationPins},
+            inbound_connection,
+            outbound_connection::{EstablishedConnection, LinkError, PeerLink, is_closed_as_removed},
+            peer_incarnations::IncarnationPins,
         },
         shared_broker_state::BrokerEndpoint,
         startup,
@@ -53,6 +57,7 @@ pub(in crate::io) struct RecoveringBroker {
     hello: PeerHello,
     network: BrokerEndpoint,
     incarnation_pins: RefCell<IncarnationPins>,
+    address_book: RefCell<AddressBook>,
     /// The Raft state (term and membership) to report to peers that have also lost their votes. Set only if this
     /// broker's own log is intact.
     raft_state: RefCell<Option<RaftStateReport>>,
@@ -66,18 +71,23 @@ pub(in crate::io) struct RecoveringBroker {
 /// The link to one peer, and its open connection, if any.
 struct RepairConnection {
     link: PeerLink,
-    connection: Mutex<Option<Connection>>,
+    connection: Mutex<Option<EstablishedConnection>>,
     /// Whether a snapshot report to this peer is in flight.
     is_sending_snapshot_report: Cell<bool>,
 }
 
 impl LocalPeer for RecoveringBroker {
     fn peer_hello(&self) -> PeerHello {
-        self.hello.clone()
+        let registered_address = self.address_book.borrow().registered(self.hello.broker).cloned();
+        PeerHello { registered_address, ..self.hello.clone() }
     }
 
-    fn check_pin(&self, peer: BrokerId, incarnation: Incarnation) -> Result<(), IncarnationPinError> {
-        self.incarnation_pins.borrow_mut().check_or_pin(peer, incarnation)
+    fn incarnation_pins(&self) -> &RefCell<IncarnationPins> {
+        &self.incarnation_pins
+    }
+
+    fn address_book(&self) -> &RefCell<AddressBook> {
+        &self.address_book
     }
 
     fn raft_state_report(&self) -> Option<RaftStateReport> {
@@ -109,12 +119,14 @@ impl RecoveringBroker {
             feature_level: supported_feature_level(),
             first_index: 0,
             last_entry: (0, 0, 0),
+            registered_address: None,
         };
 
         let incarnation_pins = incarnation_pins.into();
         let raft_state = RefCell::default();
         let peer_connections = RefCell::default();
         let recovering = Rc::new(Self {
+            address_book: AddressBook::load(&*disk).into(),
             disk,
             hello,
             network,
@@ -134,17 +146,21 @@ impl RecoveringBroker {
         self.raft_state.replace(Some(raft_state.clone()));
     }
 
-    /// Adds these members as peers, or updates their addresses.
-    pub(in crate::io) fn add_members<'a>(&self, members: impl IntoIterator<Item = &'a Member>) {
-        let mut peer_connections = self.peer_connections.borrow_mut();
-        for member in members.into_iter().filter(|member| member.id != self.hello.broker) {
-            match peer_connections.get(&member.id) {
-                Some(connection_state) => connection_state.link.set_address(&member.address),
-                None => {
-                    _ = peer_connections.insert(member.id, RepairConnection::new(member.id, &member.address));
-                }
-            }
+    /// Adds the members as of the entry `index` as peers, or updates their addresses.
+    pub(in crate::io) fn add_members(&self, members: &ClusterMembership, index: Index) {
+        self.address_book.borrow_mut().record_members(members, index);
+        for entry in members.iter() {
+            self.update_peer(entry.member.id);
         }
+    }
+
+    /// Adds a peer, or updates its address. Returns `None` for this broker, and for an unknown address.
+    fn update_peer(&self, peer: BrokerId) -> Option<Rc<RepairConnection>> {
+        let address = self.address_book.borrow().address_of(peer).filter(|_| peer != self.hello.broker)?;
+        let mut peer_connections = self.peer_connections.borrow_mut();
+        let state = peer_connections.entry(peer).or_insert_with(|| RepairConnection::new(peer, &address));
+        state.link.set_address(&address);
+        Some(Rc::clone(state))
     }
 
     /// Returns the IDs of the known peers.
@@ -160,27 +176,37 @@ impl RecoveringBroker {
     ) -> Result<T, String> {
         let connection_state =
             self.peer_connections.borrow().get(&peer).cloned().ok_or("its address is unknown")?;
-        let connection = self.connect(peer, &connection_state).await?;
+        let connection = self.connect(&connection_state).await?;
         send_request(&connection).await.map_err(|error| {
             self.signal_if_removed(&connection);
             CloseCode::Done.close(&connection, "a repair request has failed");
-            error.to_string()
+            format_error_chain(&error)
         })
     }
 
-    /// Returns the open connection to a peer, or a new one. All requests share it, because a peer accepts only one.
-    async fn connect(&self, peer: BrokerId, state: &RepairConnection) -> Result<Connection, String> {
+    /// Returns the open connection to a peer, or a new one. All requests share it.
+    async fn connect(&self, state: &RepairConnection) -> Result<Connection, String> {
         let mut current = state.connection.lock().await;
-        if let Some(open) = current.as_ref().filter(|connection| connection.close_reason().is_none()) {
-            return Ok(open.clone());
+        if let Some(open) = current.as_ref()
+            && open.connection.close_reason().is_none()
+            && state.link.verifier.is_verified(open.process.boot_id)
+        {
+            return Ok(open.connection.clone());
         }
 
-        let dialled = state.link.dial(&self.network, &self.network.credentials()).await;
-        let connection = dialled.map_err(|error| format_error_chain(&error))?;
-        let handshake = handshake::initiate(self, peer, &connection).await;
-        self.signal_if_removed(&connection);
-        handshake.map_err(|error| format_error_chain(&error))?;
-        Ok(current.insert(connection).clone())
+        let established = self.dial(&state.link).await.map_err(|error| format_error_chain(&error))?;
+        Ok(current.insert(established).connection.clone())
+    }
+
+    /// Connects to a peer's registered address, which verifies the process that responds there.
+    async fn dial(&self, link: &PeerLink) -> Result<EstablishedConnection, LinkError> {
+        let connected = Box::pin(link.connect(self, &self.network)).await;
+        match &connected {
+            Ok(established) => link.verifier.record_response(&established.process),
+            Err(LinkError::SelfRemoved) => self.removal_signal.notify_one(),
+            Err(_) => {}
+        }
+        connected
     }
 
     fn signal_if_removed(&self, connection: &Connection) {
@@ -189,14 +215,36 @@ impl RecoveringBroker {
         }
     }
 
-    fn record_inbound_connection(&self, peer: BrokerId, boot_id: u64, connection: &Connection) {
-        let from = connection.remote_address();
-        let mut peer_connections = self.peer_connections.borrow_mut();
-        peer_connections
-            .entry(peer)
-            .or_insert_with(|| RepairConnection::new(peer, &from.to_string()))
-            .link
-            .record_inbound_connection(boot_id, from, connection.rtt());
+    /// Verifies the sender of `hello`, and serves its repair requests.
+    async fn serve_peer(self: Rc<Self>, hello: &PeerHello, connection: &Connection) {
+        let peer = hello.broker;
+        if let Some(announced) = &hello.registered_address {
+            self.address_book.borrow_mut().record_announcement(peer, announced);
+        }
+        let Some(state) = self.update_peer(peer) else {
+            return inbound_connection::close_as_unknown(connection);
+        };
+
+        let dial = async {
+            while self.dial(&state.link).await.is_err() {
+                sleep(REPAIR_BACKOFF).await;
+            }
+            pending().await
+        };
+        let is_verified = tokio::select! {
+            biased;
+            is_verified = inbound_connection::verify(&*self, &state.link, hello, connection) => is_verified,
+            never = dial => never,
+        };
+
+        if is_verified {
+            let disk = Arc::clone(&self.disk);
+            tokio::select! {
+                biased;
+                () = inbound_connection::close_when_revoked(&state.link, hello.boot_id, connection) => {}
+                () = repair_requests::serve(self, disk, peer, connection.clone()) => {}
+            }
+        }
     }
 
     /// Closes all connections.
@@ -263,12 +311,8 @@ async fn listen(recovering: Rc<RecoveringBroker>) {
                 now,
             ) {
                 Ok(ConnectionRole::Peer(peer)) => {
-                    match handshake::accept(&*recovering, peer, &connection).await {
-                        Ok(boot_id) => {
-                            recovering.record_inbound_connection(peer, boot_id, &connection);
-                            let disk = Arc::clone(&recovering.disk);
-                            repair_requests::serve(recovering, disk, peer, connection).await;
-                        }
+                    match handshake::accept(&*recovering, peer, &connection, None).await {
+                        Ok(hello) => recovering.serve_peer(&hello, &connection).await,
                         Err(error) => error.close_code().close(&connection, &format_error_chain(&error)),
                     }
                 }

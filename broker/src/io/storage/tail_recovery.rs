@@ -23,7 +23,7 @@ impl Repairer {
     /// Waits for a response from every member that may know how this broker has voted.
     async fn collect_peer_terms(&self, lost_vote: &mut VoteRecovery, retries: &mut RepairRetries<'_>) {
         loop {
-            self.broker.add_members(lost_vote.members());
+            self.broker.add_members(&lost_vote.own_report().members, lost_vote.own_report().applied_index);
             let mut unreachable = BTreeMap::new();
             for peer in lost_vote.members_yet_to_report() {
                 match self.broker.request_from_peer(peer, repair_requests::fetch_raft_state).await {

@@ -68,6 +68,8 @@ pub struct ConnectionStats {
     pub clients_rejected: Vec<RejectedClientStats>,
     /// The peers whose connections this broker rejects.
     pub peers_rejected: Vec<RejectedPeer>,
+    /// The processes that this broker has rejected in the last 10 seconds although they have a member's identity.
+    pub duplicate_processes: Vec<DuplicateProcess>,
 }
 
 /// The client connections that a broker has rejected for one reason.
@@ -99,6 +101,49 @@ pub struct RejectedPeer {
     pub peer: BrokerId,
     /// A human-readable reason, with advice.
     pub reason: String,
+}
+
+/// A process that has the identity of a member, but does not respond at that member's registered address. It is a copy
+/// of the member, or the member has moved without a membership change.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DuplicateProcess {
+    /// The id of the member.
+    pub peer: BrokerId,
+    /// The address from which the process connects.
+    pub source_address: String,
+    /// The registered address of the member.
+    pub registered_address: String,
+    /// Whether another process responds at the registered address.
+    pub is_member_responding: bool,
+}
+
+impl DuplicateProcess {
+    /// Returns what an operator should do.
+    #[must_use]
+    pub fn advice(&self) -> String {
+        let Self { peer, source_address, .. } = self;
+        let action = if self.is_member_responding {
+            format!("stop the process at {source_address}, and keep it from starting again")
+        } else {
+            format!(
+                "if the process at {source_address} is a copy, stop it. If broker {peer} has moved, run `sequor \
+                 member move {peer} HOST:PORT`, or without a leader `sequor member readdress`"
+            )
+        };
+        format!("{action}; see docs/operations.md#duplicate-brokers")
+    }
+}
+
+impl std::fmt::Display for DuplicateProcess {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let Self { peer, source_address, registered_address, is_member_responding } = self;
+        let responder = if *is_member_responding { "another process" } else { "nothing" };
+        write!(
+            f,
+            "a process at {source_address} claims to be broker {peer}, but {responder} responds at its registered \
+             address {registered_address}"
+        )
+    }
 }
 
 /// The cluster time, and the offset of one broker's clock from it. The cluster time is determined by the clocks of a

@@ -54,8 +54,8 @@ pub use get_status::{
 };
 pub use health::{
     BrokerHealth, BrokerReadiness, CertificateExpiry, CertificateKind, ClockStatus, ConnectionRejectReason,
-    ConnectionStats, DiskSpace, LogPin, LogPinHolder, OperationPanicCount, RejectedClientStats, RejectedPeer,
-    RetentionStatus, SegmentResourceKind,
+    ConnectionStats, DiskSpace, DuplicateProcess, LogPin, LogPinHolder, OperationPanicCount,
+    RejectedClientStats, RejectedPeer, RetentionStatus, SegmentResourceKind,
 };
 pub use keep_alive::{KeepAliveRequest, KeepAliveResponse};
 pub use key_version_retention::{RetainRequest, RetainResponse};

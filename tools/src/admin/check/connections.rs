@@ -2,7 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use sequor_cli_common::{cluster_status::BrokerStatusRow, terminal::humanize::format_ungrouped_count};
+use sequor_cli_common::{
+    cluster_status::{BrokerStatusRow, duplicate_processes},
+    terminal::humanize::format_ungrouped_count,
+};
 use sequor_client::{
     BrokerConnectionError, Client,
     protocol::{BrokerHealth, BrokerId, ConnectionRejectReason, ConnectionStats, RejectedClientStats},
@@ -29,6 +32,12 @@ pub(super) fn check_address(client: &Client, row: &BrokerStatusRow) -> Option<Fi
         let advice = "check that the machine has the right broker's files, and that the name resolves to it";
         Finding::new(Severity::Warning, message, advice)
     })
+}
+
+/// Reports each process that has the identity of a member, but does not respond at its registered address.
+pub(super) fn check_duplicate_processes(rows: &[BrokerStatusRow]) -> impl Iterator<Item = Finding> {
+    duplicate_processes(rows)
+        .map(|duplicate| Finding::new(Severity::Critical, duplicate.to_string(), duplicate.advice()))
 }
 
 /// Reports a broker that is close to its connection limit, and the clients that it has rejected.

@@ -144,6 +144,7 @@ async fn run_checks(args: &CheckArgs, global: &GlobalArgs) -> Result<CheckReport
             let rows = members.fetch_status_rows(&client, timeout).await;
             let healths = fetch_health(&client, &members.brokers, timeout).await;
             findings.extend(check_brokers(&rows));
+            findings.extend(connections::check_duplicate_processes(&rows));
             findings.extend(rows.iter().filter_map(|row| connections::check_address(&client, row)));
 
             // A client falls back to TCP on a path that is too small, but the brokers cannot.
@@ -329,7 +330,8 @@ fn check_brokers(rows: &[BrokerStatusRow]) -> Vec<Finding> {
                      lost for good, see docs/operations.md#recover-from-quorum-loss"
             } else {
                 "the cluster cannot accept writes, although a majority is running: check that the brokers can \
-                     reach each other over UDP"
+                     reach each other over UDP. If their addresses have changed, see \
+                     docs/operations.md#change-all-addresses"
             };
             findings.push(Finding::new(Severity::Critical, error.to_string(), advice));
         }
@@ -602,6 +604,7 @@ mod tests {
         let row = |id| {
             let is_reachable = !unreachable.contains(&id);
             BrokerStatusRow {
+                duplicate_processes: Vec::new(),
                 is_ready: true,
                 is_quarantined: false,
                 id,
