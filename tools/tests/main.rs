@@ -35,6 +35,7 @@ mod job_crashes;
 mod kv;
 mod locks;
 mod log_fixture;
+mod lost_commits;
 mod membership;
 mod migrate;
 mod monitoring;
@@ -67,6 +68,7 @@ const SECOND_TIER: &[&str] = &[
     "gateway",
     "job_crashes",
     "locks",
+    "lost_commits",
     "monitoring",
     "multi_step_jobs",
     "once_behaviours",

@@ -328,11 +328,12 @@ fn extract_task_is_unaffected_by_later_appends_and_trims() {
 fn segment_that_exceeds_a_lowered_size_is_closed_and_reported_with_its_real_size() {
     let small = small_settings();
     let large = LogSettings { segment_bytes: 8 * small.segment_bytes, ..small };
-    let mut harness = Harness::open(MemoryDisk::new(), large.clone()).unwrap();
+    let mut harness = Harness::open(MemoryDisk::new(), large).unwrap();
     (0..10).for_each(|_| _ = harness.append_synced(1, vec![1; 900]));
     harness.write_sync_marker();
     let mut harness = Harness::open(harness.disk.durable_copy(), small.clone()).unwrap();
     harness.append_synced(1, "next");
-    assert_eq!(Vec::from_iter(harness.log.closed_segment_ends_and_sizes()), [(11, large.segment_bytes)]);
-    assert_eq!(harness.log.total_segment_bytes(), large.segment_bytes + small.segment_bytes);
+    let used_bytes = 3 * 4096;
+    assert_eq!(Vec::from_iter(harness.log.closed_segment_ends_and_sizes()), [(11, used_bytes)]);
+    assert_eq!(harness.log.total_segment_bytes(), used_bytes + small.segment_bytes);
 }

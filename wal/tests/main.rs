@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 mod crash;
+mod durable_end;
 mod format;
 mod harness;
 mod inspection;

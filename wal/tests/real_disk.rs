@@ -332,3 +332,28 @@ fn fingerprint(directory: &Path) -> Vec<(PathBuf, i64, i64, Vec<u8>)> {
     files.push(directory.to_path_buf());
     files.into_iter().map(|path| (path.clone(), times(&path).0, times(&path).1, content(&path))).collect()
 }
+
+#[cfg(target_os = "linux")]
+#[test]
+fn truncations_release_the_unused_rest_of_their_segments() {
+    const SEGMENT_BYTES: u64 = 1 << 20;
+    let directory = tempfile::tempdir().unwrap();
+    let settings = LogSettings { segment_bytes: SEGMENT_BYTES, ..small_settings() };
+    let reopen = || {
+        let disk = Arc::new(MmapDisk::open(directory.path()).unwrap());
+        open(disk, &identity(), settings.clone()).unwrap().log
+    };
+    let mut log = reopen();
+    for term in 1..=10 {
+        log.set_vote(Vote { term, voted_for: 0 });
+        log.append(vec![entry(term, term, "kept"), entry(term + 1, term, "replaced")]).unwrap();
+        flush(&mut log);
+    }
+    let entries = all_entries(&log);
+    drop(log);
+
+    let files = std::fs::read_dir(directory.path()).unwrap();
+    let used_bytes: u64 = files.map(|file| file.unwrap().metadata().unwrap().blocks() * 512).sum();
+    assert!(used_bytes < 4 * SEGMENT_BYTES, "{used_bytes} bytes for the active segment and two spares");
+    assert_eq!(all_entries(&reopen()), entries);
+}

@@ -467,9 +467,9 @@ fn repair_of_one_entry_reads_no_other_segment() {
     let entries = read_gap_entries(&harness.disk, plan.missing_ranges().next().unwrap(), usize::MAX).unwrap();
     assert_eq!(plan.execute(&disk, &mut entries.into_iter()).unwrap(), 1);
 
-    // The corrupt segment, its copy, the new file, and a few first blocks.
+    // The corrupt segment, its copy, the new file, the vote files, and a few first blocks.
     let read = disk.bytes_copied_by_reads() + harness.disk.bytes_copied_by_reads() - before;
-    assert!(read <= 4 * LONG_SEGMENT_BYTES, "{read} bytes");
+    assert!(read <= 4 * LONG_SEGMENT_BYTES + 3 * (16 << 10), "{read} bytes");
 }
 
 #[test]
@@ -499,4 +499,19 @@ fn log_end_includes_corrupt_entries_and_is_unknown_without_the_newest_segment() 
     assert_eq!(end(), Some(80));
     disk.remove(&segment_file_name(20)).unwrap();
     assert_eq!(end(), None);
+}
+
+#[test]
+fn any_unreadable_sector_of_a_closed_or_spare_segment_is_repaired() {
+    let harness = five_segment_log();
+    let newest = segment_file_name(sequor_wal::inspect(&harness.disk).unwrap().newest_segment_id());
+    let mut peer = peer(&harness);
+    for name in harness.segment_names().into_iter().filter(|name| *name != newest) {
+        for at in (0..4096).step_by(512) {
+            let disk = harness.disk.durable_copy();
+            disk.make_unreadable(&name, at..at + 512);
+            let log = repair_all(&disk, &mut peer).unwrap();
+            assert_eq!(all_entries(&log), all_entries(&harness.log), "byte {at} of {name}");
+        }
+    }
 }

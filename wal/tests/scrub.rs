@@ -91,7 +91,7 @@ fn scrub_skips_truncated_entries_and_trimmed_segments() {
 }
 
 #[test]
-fn a_log_scrubs_all_but_its_last_blocks() {
+fn a_log_scrubs_all_its_entries() {
     let mut harness = Harness::open(
         sequor_wal::disk::memory::MemoryDisk::new(),
         LogSettings { segment_bytes: 64 << 10, ..small_settings() },
@@ -106,8 +106,8 @@ fn a_log_scrubs_all_but_its_last_blocks() {
     (0..100).for_each(|n| _ = harness.append_synced(1, vec![n; 1000]));
     scrub(&harness).unwrap();
 
-    // Every block that recovery could not mistake for a torn write is verified. The first segment has 42 blocks.
-    let found = (0..84).filter(|block| {
+    // A segment has 42 blocks.
+    let found = (0..100).filter(|block| {
         let file = segment_file_name(1 + block / 42);
         let at = 512 + block % 42 * 1536 + 200;
         harness.disk.flip_bit(&file, at, 1);
@@ -115,7 +115,10 @@ fn a_log_scrubs_all_but_its_last_blocks() {
         harness.disk.flip_bit(&file, at, 1);
         found
     });
-    assert_eq!(found.count(), 84);
+    assert_eq!(found.count(), 100);
+
+    harness.disk.make_unreadable(&segment_file_name(2), 4096..8192);
+    assert_eq!(scrub(&harness).unwrap_err().file, segment_file_name(2));
 }
 
 /// A block with a large entry does not end where the next block starts.

@@ -200,7 +200,7 @@ fn flush_returns_false_immediately_on_a_full_disk() {
     disk.set_full(false);
     assert!(log.flush().unwrap());
     assert_eq!(
-        disk.list().unwrap().first(),
+        disk.list().unwrap().iter().find(|name| name.starts_with("segment-")),
         Some(&segment_file_name(2)),
         "segment 1 is reserved for the cluster's first entry"
     );

@@ -181,7 +181,7 @@ fn broker_does_not_start_from_an_invalid_data_directory() {
 }
 
 #[test]
-fn stale_copy_of_a_directory_starts_at_most_once() {
+fn stale_copy_of_a_directory_is_repaired() {
     run_with_timeout(async {
         let cluster = start(3).await;
         let leader = cluster.leader().await.unwrap();
@@ -198,18 +198,12 @@ fn stale_copy_of_a_directory_starts_at_most_once() {
         cluster.terminate(target).await.unwrap();
         remove(&data);
         copy(&original, &data);
-        cluster.restart(target).await.unwrap();
-        let halt = cluster.wait_for_failure().await;
-        let rejected = cluster.restart(target).await.unwrap_err();
-        for (error, expected) in
-            [(halt, "has lost entries that it had acknowledged"), (rejected, "must not run again")]
-        {
-            let messages = error_chain(&error);
-            assert!(messages.iter().any(|messages| messages.contains(expected)), "{messages:?}");
-        }
+        restart_and_catch_up(&cluster, target, &mut canary).await;
+
+        cluster.terminate(leader).await.unwrap();
         canary.assert_served_after("an older copy").await;
         canary.assert_nothing_lost().await;
-        assert!(matches!(cluster.stop().await, Err(ClusterError::Broker { id, .. }) if id == target));
+        cluster.stop().await.unwrap();
     });
 }
 

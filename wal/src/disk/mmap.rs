@@ -55,6 +55,8 @@ const PAGES_PER_QUERY: usize = 256;
 /// Size in bytes of each read-ahead request of a load. Linux truncates a request to the device's read-ahead size, and
 /// this is its default.
 const LOAD_STEP_BYTES: usize = 128 << 10;
+/// Size in bytes of the first extent of a file on a copy-on-write file system.
+const FIRST_EXTENT_BYTES: u64 = 64 << 10;
 /// The unit of `st_blocks`, in bytes.
 const STAT_BLOCK_BYTES: u64 = 512;
 /// Maximum number of buffers that Linux and macOS accept in one vectored write (`IOV_MAX`).
@@ -167,6 +169,19 @@ pub fn map_for_writing(file: &File) -> io::Result<memmap2::MmapMut> {
     unsafe { MmapOptions::new().map_mut(file) }
 }
 
+/// Allocates a new file. Btrfs frees an extent only as a whole, so the extents of a copy-on-write file system double in
+/// size: a hole at the end of the file then leaves at most twice the used size.
+fn preallocate(file: &File, bytes: u64) -> Result<(), Errno> {
+    let first_extent_bytes = if platform::may_copy_on_write(file) { FIRST_EXTENT_BYTES } else { bytes };
+    let mut allocated = 0;
+    while allocated < bytes {
+        let extent_bytes = allocated.max(first_extent_bytes).min(bytes - allocated);
+        platform::preallocate(file, allocated, extent_bytes)?;
+        allocated += extent_bytes;
+    }
+    Ok(())
+}
+
 /// Writes `bytes` zeros and syncs them.
 ///
 /// Uses direct I/O if the file system supports it. Otherwise the zeros would occupy the page cache, and most of those
@@ -178,7 +193,7 @@ pub fn map_for_writing(file: &File) -> io::Result<memmap2::MmapMut> {
 /// writes that part once instead of twice.
 fn zero_fill(path: &Path, file: &File, bytes: u64, priority: &IoPriority) -> io::Result<()> {
     let started_at_high_priority = priority.is_high();
-    let is_reserved = match platform::preallocate(file, 0, bytes) {
+    let is_reserved = match preallocate(file, bytes) {
         Ok(()) => true,
         // Some file systems cannot preallocate, but can still write zeros. A signal may also interrupt fallocate(2).
         // Retrying could loop for as long as signals arrive, so the file is filled without preallocation.
@@ -358,6 +373,8 @@ impl MmapRegion {
         let skipped = (position % PAGE_BYTES as u64) as usize;
         let wanted = skipped..skipped + into.len();
         let mut buffer = MmapMut::map_anon(wanted.end.next_multiple_of(PAGE_BYTES))?;
+        // Btrfs falls back to the page cache if the pages of the buffer have never been written.
+        buffer.fill(0);
         let mut filled = 0;
         while filled < wanted.end {
             match direct.read_at(&mut buffer[filled..], position - skipped as u64 + filled as u64)? {

@@ -39,11 +39,12 @@ pub(crate) fn read_lossy(
     while from < end {
         let to = (from + 1).next_multiple_of(step).min(end);
         let part = &mut into[(from - position) as usize..(to - position) as usize];
-        if (from, to) == (position, end) {
+        if (from, to) != (position, end) {
+            unreadable.extend(read_lossy(file, from, part)?);
+        } else if file.read_uncached_into(from, part).is_err() {
+            // Only this read is exact: the page cache also fails the pages that it has read together with a bad one.
             part.fill(FILLER);
             unreadable.push(from..to);
-        } else {
-            unreadable.extend(read_lossy(file, from, part)?);
         }
         from = to;
     }

@@ -85,7 +85,7 @@ impl RunOnceBuilder {
     ///
     /// - The errors of [`RunOnceBuilder::claim`]. A nested call from a spawned task is not detected.
     /// - [`TaskError::Unknown`] if the outcome of this call's work or of an earlier attempt is unknown.
-    /// - [`TaskError::Paused`] if the cluster was restored, and no operator has resumed tasks.
+    /// - [`TaskError::Paused`] if the cluster was restored or has lost commits, and no operator has resumed tasks.
     /// - [`TaskError::Failed`] if the work returns an error that was declared safe.
     /// - [`TaskError::Superseded`] or [`TaskError::Unrecorded`] if the work succeeded, and that could not be
     ///   recorded.

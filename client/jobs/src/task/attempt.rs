@@ -107,7 +107,7 @@ impl TaskAttempt {
     /// - [`TaskError::Unknown`] if the outcome of an earlier attempt is unknown, and this call may not run the work.
     /// - [`TaskError::Conflict`] or [`TaskError::ResultUnavailable`] if another caller got the lock first: see
     ///   [`RunOnceBuilder::claim`](crate::RunOnceBuilder::claim).
-    /// - [`TaskError::Paused`] if the cluster was restored, and no operator has resumed tasks.
+    /// - [`TaskError::Paused`] if the cluster was restored or has lost commits, and no operator has resumed tasks.
     /// - [`TaskError::Lock`] if a request fails or the lock is lost. Do not run the work.
     pub async fn next_action(&mut self) -> Result<TaskAction, TaskError> {
         loop {

@@ -1,0 +1,141 @@
+//! One broker loses commits, which a second one has never received. Only the third still has them.
+
+use std::{fs, os::unix::fs::FileExt as _, process::Command};
+
+use rustix::process::Signal;
+use sequor_client::{Client, Config, id_sequence::IdSequenceError};
+
+use crate::cluster::{
+    Cluster, exit_code_of, free_listen_addresses, send_signal, sequor, stderr_of, wait_for,
+};
+
+const HOLDER: usize = 0;
+const DAMAGED: usize = 1;
+const LAGGING: usize = 2;
+const ALARM: &str = "the cluster has lost committed writes, which the data directory of broker 1 still has";
+
+fn allocate_id(cluster: &Cluster) -> u64 {
+    String::from_utf8(cluster.run_ok(&["ids", "allocate", "order"])).unwrap().trim().parse().unwrap()
+}
+
+fn stop(cluster: &mut Cluster, broker: usize) {
+    let mut process = cluster.take_process(broker);
+    send_signal(&process, Signal::TERM);
+    assert!(wait_for("the broker to stop", || process.try_wait().unwrap()).success());
+}
+
+/// Returns a stopped cluster in which the ids 2 to 4 were allocated without [`LAGGING`], and in which
+/// `earlier` is an older copy of the directory of [`DAMAGED`].
+fn commit_on_two_brokers() -> Cluster {
+    let mut cluster = Cluster::start();
+    cluster.run_ok(&["member", "transfer", "1"]);
+    assert_eq!(allocate_id(&cluster), 1);
+    cluster.wait_until_converged();
+    stop(&mut cluster, DAMAGED);
+    let paths = ["made/broker-2", "earlier"].map(|name| cluster.path(name));
+    assert!(Command::new("cp").arg("-a").args(paths).status().unwrap().success());
+    cluster.launch(DAMAGED);
+    cluster.wait_until_converged();
+
+    cluster.kill(LAGGING);
+    (2..=4).for_each(|id| assert_eq!(allocate_id(&cluster), id));
+    stop(&mut cluster, DAMAGED);
+    stop(&mut cluster, HOLDER);
+    cluster
+}
+
+/// Like [`commit_on_two_brokers`], but [`DAMAGED`] is reverted to the earlier copy.
+fn revert_one_broker() -> Cluster {
+    let cluster = commit_on_two_brokers();
+    fs::remove_dir_all(cluster.path("made/broker-2")).unwrap();
+    fs::rename(cluster.path("earlier"), cluster.path("made/broker-2")).unwrap();
+    cluster
+}
+
+/// Returns a cluster that runs without [`HOLDER`], and has allocated the id 2 again.
+fn lose_commits() -> Cluster {
+    let mut cluster = revert_one_broker();
+    cluster.launch(DAMAGED);
+    cluster.launch(LAGGING);
+    assert_eq!(allocate_id(&cluster), 2);
+    cluster
+}
+
+#[test]
+fn broker_with_a_damaged_last_page_waits_for_the_intact_one() {
+    let mut cluster = commit_on_two_brokers();
+    let files = fs::read_dir(cluster.path("made/broker-2")).unwrap().map(|file| file.unwrap().path());
+    let used_end = |path| Some((fs::read(&path).unwrap().iter().rposition(|byte| *byte != 0)?, path));
+    let segments = files.filter(|path| path.to_str().unwrap().contains("/segment-")).filter_map(used_end);
+    let (end, newest) = segments.filter(|(end, _)| *end >= 512).max_by(|a, b| a.1.cmp(&b.1)).unwrap();
+    // The last two pages have entries, even if the sync marker takes a whole one.
+    let start = (end / 4096 * 4096).saturating_sub(4096).max(512);
+    let file = fs::File::options().write(true).open(newest).unwrap();
+    file.write_all_at(&[0; 8192], start as u64).unwrap();
+
+    cluster.launch(DAMAGED);
+    cluster.launch(LAGGING);
+    cluster.wait_for_log(DAMAGED, "which were synced");
+    assert_ne!(exit_code_of(&cluster.run(&["ids", "allocate", "other", "--request-timeout", "3s"])), 0);
+
+    cluster.launch(HOLDER);
+    assert_eq!(allocate_id(&cluster), 5);
+    cluster.wait_until_converged();
+}
+
+#[test]
+fn reverted_broker_loses_nothing_while_the_intact_one_is_reachable() {
+    let mut cluster = revert_one_broker();
+    [HOLDER, DAMAGED, LAGGING].into_iter().for_each(|broker| cluster.launch(broker));
+    assert_eq!(allocate_id(&cluster), 5);
+    cluster.wait_until_converged();
+}
+
+#[test]
+fn holder_of_lost_commits_serves_nothing_and_is_the_source_of_the_recovery() {
+    let mut cluster = lose_commits();
+    cluster.launch(HOLDER);
+    assert!(cluster.wait_for_critical_finding(ALARM).contains("do not replace that broker"));
+    assert!(stderr_of(&cluster.run(&["status"])).contains(ALARM));
+    cluster.wait_for_log(HOLDER, "This broker is quarantined");
+
+    // The quarantine outlasts a restart, also without a leader that could prove the loss again.
+    cluster.kill_all();
+    cluster.launch(HOLDER);
+    cluster.wait_for_critical_finding(ALARM);
+    assert!(!cluster.run(&["kv", "list", "--stale", "--request-timeout", "1s"]).status.success());
+
+    cluster.kill_all();
+    fs::rename(cluster.path("made"), cluster.path("old")).unwrap();
+    let mut recover = sequor();
+    recover.args(["member", "recover"]).args([cluster.path("old/broker-1"), cluster.path("made")]);
+    let output = recover.args(["--listen", &free_listen_addresses(3)]).output().unwrap();
+    assert!(output.status.success(), "{output:?}");
+    (0..3).for_each(|broker| cluster.launch(broker));
+    cluster.run_ok(&["recovery", "resume-ids", "--skip", "10"]);
+    assert_eq!(allocate_id(&cluster), 15);
+}
+
+#[test]
+async fn ids_and_tasks_pause_until_the_operator_accepts_the_loss() {
+    let mut cluster = lose_commits();
+    let config = Config::load(cluster.path("made/context.toml")).unwrap();
+    let client = Client::connect(&config).await.unwrap();
+    let ids = client.ids("order");
+    ids.take(1).await.unwrap();
+
+    cluster.launch(HOLDER);
+    wait_for("the pause", || {
+        let status = cluster.run(&["recovery", "status"]).stdout;
+        String::from_utf8(status).unwrap().contains("as broker 1 proved").then_some(())
+    });
+    assert!(matches!(ids.take(1).await, Err(IdSequenceError::Paused { .. })));
+    assert!(stderr_of(&cluster.run(&["once", "task", "--", "true"])).contains("nothing was run"));
+
+    cluster.kill(HOLDER);
+    cluster.wait_for_critical_finding(ALARM);
+    cluster.run_ok(&["recovery", "resume-ids", "--skip", "10"]);
+    cluster.run_ok(&["recovery", "resume-tasks"]);
+    assert_eq!(allocate_id(&cluster), 14);
+    cluster.run_ok(&["once", "task", "--", "true"]);
+}
