@@ -170,6 +170,13 @@ groups:
           summary: The log is trimmed past the committed offset of the consumer group {{ $labels.group }}.
           description: "`sequor check` shows how many records the group lost, and how to resume it."
 
+      - alert: SequorCommitsLost
+        expr: sequor_quarantined > 0
+        labels: { severity: critical }
+        annotations:
+          summary: The cluster has lost committed writes, which {{ $labels.instance }} still has.
+          description: "Do not replace that broker. See 'Lost commits' in docs/operations.md."
+
       - alert: SequorStatesDiverged
         expr: max by (job) (sequor_diverged_followers) > 0
         labels: { severity: critical }
