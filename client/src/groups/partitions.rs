@@ -424,7 +424,12 @@ impl PartitionedConsumer {
             lock => lock?,
         };
         let (revoke, revoked) = watch::channel(false);
-        let consumer = builder.become_active_member(lock, Some(revoked), GroupExistence::Existing).await?;
+        let consumer = tokio::select! {
+            biased;
+            // The next holder may have fenced this member, which does not mean that the group has changed.
+            () = lock.lost() => return Err(LockError::Lost.into()),
+            joined = builder.become_active_member(lock, Some(revoked), GroupExistence::Existing) => joined?,
+        };
         self.revoke_senders_by_partition
             .extend(partition.filter.partition.map(|partition| (partition.number, revoke)));
         Ok(Some(consumer))
