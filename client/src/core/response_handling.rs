@@ -70,6 +70,9 @@ impl ClientCore {
     /// Updates the router, and the last seen log position (for monotonic reads), from a response.
     fn update_routing(&mut self, now: MonotonicInstant, attempt: SentRequest, response: &Response) {
         match response {
+            Response::Rejected(Rejection::NotLeader { leader }) if attempt.bypasses_leader_routing() => {
+                self.router.redirect_from(now, attempt.broker, *leader);
+            }
             Response::Rejected(Rejection::NotLeader { leader }) => {
                 self.router.redirect(now, attempt.routing_generation, *leader);
             }

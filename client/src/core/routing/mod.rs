@@ -545,6 +545,19 @@ impl BrokerRouter {
         self.switch_to(now, next);
     }
 
+    /// Like [`Self::redirect`], for a request that was sent directly to `broker`. A client that only reads would
+    /// otherwise never connect to another broker.
+    pub(super) fn redirect_from(
+        &mut self,
+        now: MonotonicInstant,
+        broker: BrokerId,
+        leader: Option<BrokerId>,
+    ) {
+        if broker == self.presumed_leader {
+            self.redirect(now, self.generation, leader);
+        }
+    }
+
     fn reset_backoff(&mut self) {
         self.switches_since_success = 0;
         self.timeout_switch_count = 0;
