@@ -69,7 +69,7 @@ fn loss_profile_loses_files() {
     let text = stdout(&simulate(&["--seeds", "1", "--profile", "loss", "-o", "json"]));
     let json: serde_json::Value = serde_json::from_str(&text).unwrap();
     let reached = json["reached"].as_object().unwrap();
-    assert!(reached.keys().any(|state| state.starts_with("start failed: ")), "{json}");
+    assert!(reached.contains_key("fault: files lost"), "{json}");
 }
 
 #[test]

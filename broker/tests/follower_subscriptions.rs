@@ -193,6 +193,8 @@ fn readers_leave_each_failed_follower_within_two_seconds_and_end_up_on_the_leade
                 while !matches!(watcher.recv().await.unwrap(), WatchEvent::Changed(_)) {}
                 let delay = cluster.elapsed() - started;
                 assert!(delay < Duration::from_secs(2), "fault {seed}, round {offset}: {delay:?}");
+                // A follower with a stalled disk may deliver to one reader before it ends both subscriptions.
+                sleep(Duration::from_secs(2).saturating_sub(delay)).await;
                 let moved = read_count_of(&writer, leader).await - leader_reads;
                 assert_eq!(moved, 2 * offset, "fault {seed}: the readers that have moved to the leader");
                 end_fault(&cluster, serving);

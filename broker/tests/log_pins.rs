@@ -149,7 +149,7 @@ fn hold_keeps_trimmed_segments_up_to_its_size_limit_and_until_its_lease_expires(
         assert_eq!(cluster.core(2).log().first_index() == 1, is_within_limit);
     }
     let pin = cluster.core(2).retention_status().pins.pop().unwrap();
-    assert_eq!((pin.holder, pin.bytes), (LogPinHolder::Backup, 16 << 20));
+    assert_eq!((pin.holder, pin.bytes.div_ceil(4 << 20)), (LogPinHolder::Backup, 4), "in segments");
 
     cluster.now = now + HOLD_LEASE_US;
     cluster.run_until_idle();

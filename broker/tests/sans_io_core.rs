@@ -256,7 +256,7 @@ fn corrupt_batch_is_rejected_and_the_broker_keeps_running() {
 }
 
 #[test]
-fn follower_halts_if_its_log_differs_from_the_leaders() {
+fn follower_is_quarantined_if_its_log_differs_from_the_leaders() {
     let mut cluster = ManualCluster::with_leader();
     let producer = cluster.open_producer("a");
     cluster.send(append_request(producer, 0, "x"));
@@ -270,8 +270,8 @@ fn follower_halts_if_its_log_differs_from_the_leaders() {
         }
     }
 
-    let halt = cluster.core(2).halt_reason().expect("the broker must halt").to_string();
-    assert!(halt.contains("the log differs from the leader's"), "{halt}");
+    let reason = cluster.core(2).quarantine_reason().unwrap();
+    assert!(reason.contains("the log differs from the leader's"), "{reason}");
 }
 
 /// Returns the next heartbeat from the leader, broker 1, to broker 2.
@@ -299,23 +299,23 @@ fn follower_halts_if_its_log_has_lost_acknowledged_entries() {
 }
 
 #[test]
-fn follower_halts_if_its_log_has_the_same_length_but_an_older_term() {
+fn follower_is_quarantined_if_a_heartbeat_has_another_term_for_a_committed_entry() {
     let mut cluster = ManualCluster::with_leader();
     let mut message = next_heartbeat(&mut cluster);
     let now = cluster.now;
     assert_eq!((message.raft.commit, message.raft.log_term), (1, message.raft.term), "the no-op of its term");
     cluster.core(2).handle_peer_message(now, BrokerId(1), message.clone());
-    assert!(cluster.core(2).halt_reason().is_none(), "the follower has that entry");
+    assert!(cluster.core(2).quarantine_reason().is_none(), "the follower has that entry");
 
     message.raft.log_term = 0;
     cluster.core(2).handle_peer_message(now, BrokerId(1), message.clone());
-    assert!(cluster.core(2).halt_reason().is_none(), "the heartbeat carries no log term");
+    assert!(cluster.core(2).quarantine_reason().is_none(), "the heartbeat carries no log term");
 
     message.raft.log_term = message.raft.term + 1;
     message.raft.term += 1;
     cluster.core(2).handle_peer_message(now, BrokerId(1), message);
-    let halt = cluster.core(2).halt_reason().expect("the broker must halt").to_string();
-    assert!(halt.contains("has lost entries that it had acknowledged: its entry 1 now differs"), "{halt}");
+    let reason = cluster.core(2).quarantine_reason().unwrap();
+    assert!(reason.contains("this broker has committed entry 1 of term 1"), "{reason}");
 }
 
 /// Resending lost entries would repair the follower's log before the follower has detected the loss.

@@ -275,7 +275,7 @@ fn recover_rejects_an_unusable_directory_with_advice() {
     // As a last resort, a log without its newest segments is recovered with a warning.
     segments[1..].iter().for_each(|segment| fs::remove_file(segment).unwrap());
     let rest = run(&["member", "recover"], &[&data, &cluster.path("rest")], &["--brokers", "1"]);
-    assert!(text(&rest.stdout).contains("The newest segments of this broker's log are missing"), "{rest:?}");
+    assert!(text(&rest.stdout).contains("The end of this broker's log is missing"), "{rest:?}");
     fs::remove_file(&segments[0]).unwrap();
     rejected(&data, 1, "the directory contains no entries");
 }

@@ -1,9 +1,9 @@
 //! One broker loses commits, which a second one has never received. Only the third still has them.
 
-use std::{fs, os::unix::fs::FileExt as _, process::Command};
+use std::{fs, os::unix::fs::FileExt as _, process::Command, time::Duration};
 
 use rustix::process::Signal;
-use sequor_client::{Client, Config, id_sequence::IdSequenceError};
+use sequor_client::{Client, Config, IdSequenceError};
 
 use crate::cluster::{
     Cluster, exit_code_of, free_listen_addresses, send_signal, sequor, stderr_of, wait_for,
@@ -39,7 +39,13 @@ fn commit_on_two_brokers() -> Cluster {
 
     cluster.kill(LAGGING);
     (2..=4).for_each(|id| assert_eq!(allocate_id(&cluster), id));
-    stop(&mut cluster, DAMAGED);
+    // A clean shutdown would write a checkpoint, which also shows how long the log was.
+    let commit = cluster.status().iter().filter_map(|row| row["commit"].as_u64()).max().unwrap();
+    wait_for("the durable end", || {
+        let file = fs::read(cluster.path("made/broker-2/durable-end")).unwrap();
+        (u64::from_le_bytes(file[16..24].try_into().unwrap()) >= commit).then_some(())
+    });
+    cluster.kill(DAMAGED);
     stop(&mut cluster, HOLDER);
     cluster
 }
@@ -58,24 +64,25 @@ fn lose_commits() -> Cluster {
     cluster.launch(DAMAGED);
     cluster.launch(LAGGING);
     assert_eq!(allocate_id(&cluster), 2);
+    cluster.run_ok(&["kv", "put", "history", "second"]);
     cluster
 }
 
 #[test]
-fn broker_with_a_damaged_last_page_waits_for_the_intact_one() {
+fn broker_with_damaged_last_pages_waits_for_the_intact_one() {
     let mut cluster = commit_on_two_brokers();
     let files = fs::read_dir(cluster.path("made/broker-2")).unwrap().map(|file| file.unwrap().path());
     let used_end = |path| Some((fs::read(&path).unwrap().iter().rposition(|byte| *byte != 0)?, path));
     let segments = files.filter(|path| path.to_str().unwrap().contains("/segment-")).filter_map(used_end);
     let (end, newest) = segments.filter(|(end, _)| *end >= 512).max_by(|a, b| a.1.cmp(&b.1)).unwrap();
-    // The last two pages have entries, even if the sync marker takes a whole one.
-    let start = (end / 4096 * 4096).saturating_sub(4096).max(512);
+    // The last four pages have entries, even if each sync marker takes a whole one.
+    let start = (end / 4096 * 4096).saturating_sub(3 * 4096).max(512);
     let file = fs::File::options().write(true).open(newest).unwrap();
-    file.write_all_at(&[0; 8192], start as u64).unwrap();
+    file.write_all_at(&[0; 4 * 4096], start as u64).unwrap();
 
     cluster.launch(DAMAGED);
     cluster.launch(LAGGING);
-    cluster.wait_for_log(DAMAGED, "which were synced");
+    cluster.wait_for_log(DAMAGED, "the newest part of the log is lost");
     assert_ne!(exit_code_of(&cluster.run(&["ids", "allocate", "other", "--request-timeout", "3s"])), 0);
 
     cluster.launch(HOLDER);
@@ -98,6 +105,10 @@ fn holder_of_lost_commits_serves_nothing_and_is_the_source_of_the_recovery() {
     assert!(cluster.wait_for_critical_finding(ALARM).contains("do not replace that broker"));
     assert!(stderr_of(&cluster.run(&["status"])).contains(ALARM));
     cluster.wait_for_log(HOLDER, "This broker is quarantined");
+    // Each command starts at a random broker.
+    for _ in 0..12 {
+        assert_eq!(cluster.run_ok(&["kv", "get", "history", "--request-timeout", "10s"]), b"second\n");
+    }
 
     // The quarantine outlasts a restart, also without a leader that could prove the loss again.
     cluster.kill_all();
@@ -123,6 +134,8 @@ async fn ids_and_tasks_pause_until_the_operator_accepts_the_loss() {
     let client = Client::connect(&config).await.unwrap();
     let ids = client.ids("order");
     ids.take(1).await.unwrap();
+    let invoices = client.ids("invoice");
+    let reserved = invoices.reserve(1, Duration::from_secs(600)).await.unwrap();
 
     cluster.launch(HOLDER);
     wait_for("the pause", || {
@@ -131,6 +144,10 @@ async fn ids_and_tasks_pause_until_the_operator_accepts_the_loss() {
     });
     assert!(matches!(ids.take(1).await, Err(IdSequenceError::Paused { .. })));
     assert!(stderr_of(&cluster.run(&["once", "task", "--", "true"])).contains("nothing was run"));
+    assert!(matches!(invoices.confirm(&reserved).await, Err(IdSequenceError::NotReserved)));
+    for step in [&["recovery", "resume-ids", "--skip", "10"][..], &["member", "remove", "1"]] {
+        assert!(stderr_of(&cluster.run(step)).contains("stop that broker first"));
+    }
 
     cluster.kill(HOLDER);
     cluster.wait_for_critical_finding(ALARM);

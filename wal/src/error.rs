@@ -43,9 +43,7 @@ pub enum ReadError {
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
     /// Bytes that were proven durable are corrupt. Recovery did not modify the data directory.
-    #[error(
-        "{0}; nothing was modified: leave the directory unchanged, and let the other brokers continue without this one"
-    )]
+    #[error("{0}; nothing was modified: leave the directory unchanged")]
     Corrupt(#[from] CorruptionDetails),
     /// The newest part of the log is missing, although this broker has acknowledged its entries. Recovery did not
     /// modify the data directory. [`LogRestorer`](crate::LogRestorer) can restore such a log.

@@ -43,6 +43,7 @@ fn zeroed_or_garbled_last_page_is_a_lost_end() {
         assert!(inspect(&harness.disk).unwrap().lost_log_end_finding().is_some());
         let OpenError::EndLost(corruption) = harness.restart_err() else { panic!("another error") };
         assert_eq!(corruption.expected, format!("entries up to {recorded}, which were synced"));
+        assert_eq!(corruption.offset, LAST_PAGE.start);
     }
 }
 
@@ -101,7 +102,9 @@ fn either_copy_is_sufficient_and_the_other_is_rewritten() {
 
         let mut harness = harness.restart().unwrap();
         harness.record_durable_end();
-        assert_eq!(harness.log.scrubber().check_metadata_files(), []);
+        for name in [FILE, "vote"] {
+            assert!(harness.disk.read(name).is_ok(), "{name} is still unreadable");
+        }
     }
 }
 

@@ -70,24 +70,10 @@ pub enum HaltReason {
         /// Raft index of the entry.
         index: Index,
     },
-    /// Both logs have an entry with the same index and term, but differ at or before it. This violates Raft's Log
-    /// Matching property.
-    #[error(
-        "the log differs from the leader's at or before index {index}: the chained checksum is {found:#010x} here and \
-         {expected:#010x} on the leader"
-    )]
-    LogDiverged {
-        /// Index of the entry at which the divergence was detected.
-        index: Index,
-        /// The leader's chained checksum at that index.
-        expected: u32,
-        /// This broker's chained checksum at that index.
-        found: u32,
-    },
     /// This broker was removed from the cluster.
     #[error(
-        "this broker was removed from the cluster, and its data directory is no longer needed; `sequor member \
-         add` creates a new broker"
+        "this broker was removed from the cluster, and its data directory is no longer needed unless it is \
+         quarantined; `sequor member add` creates a new broker"
     )]
     Removed,
 }

@@ -16,7 +16,7 @@ use crate::{
     stored::{
         StoredValue as _,
         ids::{RESERVATION, RESERVATION_LEASE, StoredReservation},
-        kinds::{ID_COUNTER, ID_DEFINITION},
+        kinds::{CLUSTER, ID_COUNTER, ID_DEFINITION, RECOVERY_STATE},
     },
 };
 
@@ -183,9 +183,14 @@ impl IdSequence {
         }
 
         // Deleting the sequence or setting it back also deletes the range's key, together with a new definition.
-        let definitions =
-            self.kv.history(ID_DEFINITION.key(&self.name), Some(deleted.modified.plus(1)), 1).await?;
-        Ok(definitions.page.items.iter().all(|definition| definition.modified != deleted.modified))
+        // So does the start of a recovery.
+        for key in [ID_DEFINITION.key(&self.name), RECOVERY_STATE.key(CLUSTER)] {
+            let versions = self.kv.history(key, Some(deleted.modified.plus(1)), 1).await?.page.items;
+            if versions.iter().any(|version| version.modified == deleted.modified) {
+                return Ok(false);
+            }
+        }
+        Ok(true)
     }
 
     /// Releases reserved ids, so that the next reservation gets them immediately.

@@ -129,7 +129,7 @@ Examples:
     #[command(after_help = "\
 Use this only if a majority of the brokers is permanently lost: as long as their disks exist, start them instead. \
 Choose the broker with the longest log (run `sequor wal verify` on all surviving data directories), and stop it. Its \
-directory is not modified.
+directory is not modified. After lost commits, choose the directory as docs/operations.md#lost-commits describes.
 
 The new cluster has everything that this broker received. Records that only the lost brokers had are missing. \
 `sequor restore --help` lists the other differences from the old cluster. Never start a broker of the old cluster \
@@ -222,6 +222,7 @@ pub(crate) async fn run(args: MemberArgs, global: &GlobalArgs) -> Result<(), Cli
                 update_context_file(&client, global).await
             }
             MemberCommand::Remove { id } => {
+                super::recovery::check_no_quarantined_broker_runs(&client).await?;
                 change_member(&client, id, MemberChange::Remove).await?;
                 wait_for_membership_change(&client, global).await?;
                 update_context_file(&client, global).await
@@ -416,6 +417,7 @@ async fn add_member(
             })
         });
         let replaced = replaced.transpose()?;
+        super::recovery::check_no_quarantined_broker_runs(&client).await?;
         let address = match (address, replaced) {
             (Some(address), _) => address,
             (None, Some(old)) => old.address.parse().expect("the cluster stores valid addresses"),

@@ -1,6 +1,9 @@
 //! `sequor recovery`: resumes id sequences and tasks after a restore.
 
+use std::time::Duration;
+
 use sequor_cli_common::{
+    cluster_status::{describe_lost_commits, fetch_status_rows},
     connection,
     exit_codes::{CliError, CliExitCode},
     global_flags::{GlobalArgs, OutputFormat, parse_number},
@@ -15,6 +18,9 @@ use sequor_client::{
     Client,
     recovery::{RecoveryError, RecoveryState, TaskRecovery},
 };
+
+/// A quarantined broker counts as stopped if it does not respond within this time.
+const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
@@ -86,6 +92,9 @@ Examples:
 pub(crate) async fn run(args: RecoveryArgs, global: &GlobalArgs) -> Result<(), CliError> {
     let client = connection::connect(global).await?;
     let work = async {
+        if !matches!(args.command, RecoveryCommand::Status { .. }) {
+            check_no_quarantined_broker_runs(&client).await?;
+        }
         execute(&client, args.command).await.map_err(|error| match error {
             RecoveryError::Ids(error) => error.into(),
             RecoveryError::Kv(error) => error.into(),
@@ -95,6 +104,21 @@ pub(crate) async fn run(args: RecoveryArgs, global: &GlobalArgs) -> Result<(), C
     let text = cluster_wait_notice::with_outage_notices(&client, WaitNoticeDelay::Interactive, work).await;
     client.close_without_flush().await;
     buffered_stdout::print(&text?)
+}
+
+/// Refuses a step that gives up lost commits, until the operator has stopped the broker that has them.
+pub(super) async fn check_no_quarantined_broker_runs(client: &Client) -> Result<(), CliError> {
+    if client.recovery().status().await?.is_none_or(|status| status.state.lost_commits_holder.is_none()) {
+        return Ok(());
+    }
+    let rows = fetch_status_rows(client, &client.cluster().brokers().await?, STATUS_TIMEOUT).await;
+    rows.iter().find(|row| row.is_quarantined).map_or(Ok(()), |holder| {
+        Err(CliExitCode::Precondition.with_message(format!(
+            "nothing was changed: {}. Read docs/operations.md#lost-commits. To give up those writes, stop that broker \
+             first",
+            describe_lost_commits(holder.id)
+        )))
+    })
 }
 
 async fn execute(client: &Client, command: RecoveryCommand) -> Result<String, RecoveryError> {

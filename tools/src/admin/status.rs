@@ -135,9 +135,13 @@ fn render(rows: &[BrokerStatusRow]) -> String {
             sanitize(&row.address),
             sanitize(row.version.as_deref().unwrap_or("-")),
             row.feature_levels.map_or_else(|| "-".to_owned(), |it| format!("{}/{}", it.active, it.supported)),
-            row.role
-                .map_or(row.snapshot.map_or("unreachable", |_| "receiving a snapshot"), raft_role_name)
-                .to_owned(),
+            match row.role {
+                _ if row.is_quarantined => "quarantined",
+                Some(role) => raft_role_name(role),
+                None if row.snapshot.is_some() => "receiving a snapshot",
+                None => "unreachable",
+            }
+            .to_owned(),
             number(row.term),
             number(row.leader),
             number(row.last_index),

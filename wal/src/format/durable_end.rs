@@ -17,13 +17,12 @@
 use std::{io, sync::Arc};
 
 use bytes::{BufMut as _, Bytes, BytesMut};
-use sequor_injected_bugs::inject_bug;
 
 use crate::{
     CorruptionDetails, Disk, FixedSizeFile, Index, OpenError, SyncError,
     disk::{PAGE_BYTES, unreadable::read_lossy},
     error::io_error,
-    format::{entry::u64_at, segment},
+    format::entry::u64_at,
 };
 
 pub(crate) const NAME: &str = "durable-end";
@@ -41,20 +40,6 @@ pub struct DurableEnd {
 }
 
 impl DurableEnd {
-    /// Checks that a log whose valid blocks end at `found` has everything up to this recorded end.
-    pub(crate) fn check_reached_by(self, found: Self) -> Result<(), OpenError> {
-        inject_bug!(LossDurableEndIgnored, return Ok(()));
-        if found >= self {
-            return Ok(());
-        }
-        Err(OpenError::EndLost(CorruptionDetails {
-            file: segment::file_name(self.segment_id),
-            offset: 0,
-            expected: format!("entries up to {}, which were synced", self.index),
-            found: format!("a log that ends with entry {}", found.index),
-        }))
-    }
-
     fn encode_page(self, incarnation: [u8; 16]) -> Bytes {
         let mut page = BytesMut::with_capacity(PAGE_BYTES);
         page.put_u32_le(MAGIC);

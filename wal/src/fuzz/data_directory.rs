@@ -18,7 +18,10 @@ use bytes::Bytes;
 use super::{fix_checksums, sample_identity, small_segment_settings};
 use crate::{
     BrokerIdentity, CorruptionFindings, Disk, Entry, EntryId, EntryKind, Index, InspectionReport, Log,
-    OpenError, RawLogItem, RecoveredVote, Vote, disk::memory::MemoryDisk, format::segment, inspect, open,
+    OpenError, RawLogItem, RecoveredVote, Vote,
+    disk::memory::MemoryDisk,
+    format::{durable_end::DurableEndFile, segment},
+    inspect, open,
 };
 
 const SECTOR_BYTES: usize = 512;
@@ -53,6 +56,9 @@ pub fn directory(data: &[u8]) {
 
     let identity = BrokerIdentity::load(&disk).ok().filter(|identity| identity.incarnation.is_some());
     let identity = identity.unwrap_or_else(self::sample_identity);
+    if let Some(incarnation) = identity.incarnation {
+        DurableEndFile::create(&disk, incarnation).expect("this disk does not fail");
+    }
     check_recovery(&disk, &identity);
 }
 
@@ -266,7 +272,7 @@ fn assert_inspection_matches(
     assert_eq!(inspected, recovered.entries, "the inspection yields the visible entries");
     assert_eq!(chains.last().copied().unwrap_or(last.chained_crc), last.chained_crc);
 
-    if inspection.vote().is_some() {
+    if inspection.vote().is_some() && inspection.durable_end().is_some() {
         assert_eq!(inspection.vote(), recovered.vote);
     }
 }

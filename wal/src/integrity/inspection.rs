@@ -141,7 +141,7 @@ pub fn inspect(disk: &dyn Disk) -> Result<InspectionReport, InspectError> {
     // The replay stops at a corrupt block, so it shows the end of the log only if there is none.
     let expected_end = durable_end.filter(|_| corruptions.is_empty()).unwrap_or_default();
     let end = end.and_then(|in_use| scanner.check_no_segment_zeroed(in_use));
-    let lost_log_end_finding = match end.and_then(|()| expected_end.check_reached_by(replay.end())) {
+    let lost_log_end_finding = match end.and_then(|()| replay.check_reaches(expected_end)) {
         Err(OpenError::EndLost(corruption)) => Some(corruption),
         _ => None,
     };

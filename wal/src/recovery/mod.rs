@@ -159,7 +159,7 @@ pub(crate) fn recover(
     scanner.check_no_segment_zeroed(in_use)?;
     let mut end_file = DurableEndFile::load(&*disk, incarnation)?;
     if let (LogEndCheck::Required, Ok(file)) = (end_check, &end_file) {
-        file.loaded_end.check_reached_by(scanner.replay.end())?;
+        scanner.replay.check_reaches(file.loaded_end)?;
     }
     if !has_log_files(&names) {
         Vote::default().create_vote_file(&*disk, incarnation)?;

@@ -267,6 +267,21 @@ impl LogReplay {
         })
     }
 
+    /// Checks that the log has everything up to its recorded durable end.
+    pub(crate) fn check_reaches(&self, recorded: DurableEnd) -> Result<(), OpenError> {
+        inject_bug!(LossDurableEndIgnored, return Ok(()));
+        if self.end() >= recorded {
+            return Ok(());
+        }
+        let active = self.active_segment.as_ref().filter(|it| it.header.segment_id == recorded.segment_id);
+        Err(OpenError::EndLost(CorruptionDetails {
+            file: file_name(recorded.segment_id),
+            offset: active.map_or(0, |active| active.write_position),
+            expected: format!("entries up to {}, which were synced", recorded.index),
+            found: format!("a log that ends with entry {}", self.last_entry.index),
+        }))
+    }
+
     /// Returns the id of the entry at `index`, if it is visible.
     pub(crate) fn entry_id(&self, index: Index) -> Result<Option<EntryId>, ReadError> {
         match index {

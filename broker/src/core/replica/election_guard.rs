@@ -8,7 +8,7 @@
 //! leader's messages carry its commit index. While the guard lasts, the broker supports a candidate, including itself,
 //! only if
 //!
-//! 1. a leader or all other voters have reported, or [`PEER_WAIT_US`] has elapsed; and
+//! 1. a leader or all other voters have reported, or no further peer has reported for [`PEER_WAIT_US`]; and
 //! 2. no recent report is more up to date than the candidate's log.
 //!
 //! The guard ends when the broker's own log qualifies, and after five such waits at the latest. It only withholds
@@ -38,19 +38,16 @@ struct LogPosition {
 }
 
 /// What a restarted broker has learned about the logs of its peers.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct ElectionGuard {
-    started_at: MonotonicTime,
+    /// When a peer last reported for the first time. The network may come up long after the broker.
+    wait_started_at: Option<MonotonicTime>,
     /// The last report of each peer, and when it arrived.
     reports: BTreeMap<BrokerId, (LogPosition, MonotonicTime)>,
     has_leader_reported: bool,
 }
 
 impl ElectionGuard {
-    pub(super) fn new(now: MonotonicTime) -> Self {
-        Self { started_at: now, reports: BTreeMap::new(), has_leader_reported: false }
-    }
-
     fn record_report(&mut self, now: MonotonicTime, from: BrokerId, message: &Message, own_term: Term) {
         let position = match (message.get_msg_type(), super::peer_messaging::leader_commit_index(message)) {
             // A log with an entry of the leader's term has all that earlier leaders have committed.
@@ -67,11 +64,13 @@ impl ElectionGuard {
             ) => LogPosition { term: message.log_term, index: message.index },
             _ => return,
         };
-        self.reports.insert(from, (position, now));
+        if self.reports.insert(from, (position, now)).is_none() {
+            self.wait_started_at = Some(now);
+        }
     }
 
     fn allows(&self, candidate: LogPosition, now: MonotonicTime, wait_us: u64, peers: &[BrokerId]) -> bool {
-        let elapsed_us = now.micros_since(self.started_at);
+        let elapsed_us = self.wait_started_at.map_or(0, |started_at| now.micros_since(started_at));
         let is_informed = self.has_leader_reported
             || elapsed_us >= wait_us
             || peers.iter().all(|peer| self.reports.contains_key(peer));
@@ -120,5 +119,40 @@ impl Replica {
         // The candidate may be guarded too, and waits for this report.
         let rejection = Message { reject: true, ..self.new_message(response, from) };
         self.send(now, vec![rejection]).map(|()| false)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const PEERS: [BrokerId; 2] = [BrokerId(1), BrokerId(3)];
+    const LAGGING: LogPosition = LogPosition { term: 1, index: 5 };
+    const INTACT: LogPosition = LogPosition { term: 1, index: 9 };
+
+    fn report(guard: &mut ElectionGuard, now: MonotonicTime, from: BrokerId, end: LogPosition) {
+        let mut request = Message { log_term: end.term, index: end.index, ..Message::default() };
+        request.set_msg_type(MessageType::MsgRequestPreVote);
+        guard.record_report(now, from, &request, 1);
+    }
+
+    #[test]
+    fn wait_starts_with_the_first_contact_and_is_not_extended_by_the_same_peer() {
+        let mut guard = ElectionGuard::default();
+        let network_up_at = MonotonicTime::from_ms(60_000);
+        for (now, is_allowed) in [(network_up_at, false), (network_up_at + PEER_WAIT_US, true)] {
+            report(&mut guard, now, PEERS[1], LAGGING);
+            assert_eq!(guard.allows(LAGGING, now, PEER_WAIT_US, &PEERS), is_allowed);
+        }
+    }
+
+    #[test]
+    fn only_the_longest_log_is_supported_once_all_voters_have_reported() {
+        let mut guard = ElectionGuard::default();
+        let now = MonotonicTime::from_ms(1);
+        report(&mut guard, now, PEERS[0], INTACT);
+        report(&mut guard, now, PEERS[1], LAGGING);
+        assert!(guard.allows(INTACT, now, PEER_WAIT_US, &PEERS));
+        assert!(!guard.allows(LAGGING, now, PEER_WAIT_US, &PEERS));
     }
 }

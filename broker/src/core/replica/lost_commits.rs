@@ -8,11 +8,12 @@
 //! |---|---|
 //! | The leader has committed an entry of another term, at an index that is committed here | the follower |
 //! | The leader has such an entry, has not committed it, and stays the leader for [`SUSPICION_US`] | the follower |
-//! | A committed entry has the leader's term, but another chained checksum | the follower |
+//! | An entry has the same term as the leader's, but another chained checksum | the follower |
 //! | The follower has applied more entries than the leader has, who has committed in its term | the leader |
 //!
 //! The second row waits because a deposed leader may lack an entry that a later one has committed (figure 8 of the
-//! paper). A snapshot tells this broker of such a commit without raising its term.
+//! paper). A snapshot tells this broker of such a commit without raising its term. The third row needs no
+//! committed entry: that term had two leaders, and the histories may differ anywhere in it.
 //!
 //! The broker with the entries is then *quarantined*: it neither votes, acknowledges nor serves reads, and its log
 //! stays as it is. It reports that in response to each heartbeat, and the leader pauses ids and tasks.
@@ -38,8 +39,8 @@ pub(super) struct LostCommits {
     /// Why this broker is quarantined, if it is.
     quarantine_reason: Option<String>,
     conflict: Option<Conflict>,
-    /// The followers that have applied entries which this broker lacked as the leader.
-    followers_ahead: BTreeSet<BrokerId>,
+    /// The followers that have applied entries which this broker lacked as the leader of a term.
+    followers_ahead: BTreeSet<(Term, BrokerId)>,
     /// The quarantined follower whose last report the leader has not acted on.
     reported_holder: Option<BrokerId>,
 }
@@ -69,7 +70,7 @@ impl Replica {
     }
 
     /// Quarantines this broker because of a message from a leader that lacks its committed entries.
-    pub(super) fn quarantine_because_of(&mut self, message: &Message) {
+    fn quarantine_because_of(&mut self, message: &Message) {
         let index = self.commit_index();
         self.quarantine(format!(
             "the cluster has lost committed entries: this broker has committed entry {index} of term {}, which \
@@ -77,6 +78,14 @@ impl Replica {
             self.term_of(index).unwrap_or_default(),
             message.from,
             message.term
+        ));
+    }
+
+    /// Quarantines this broker because of an append that violates Raft's Log Matching property.
+    pub(super) fn quarantine_after_divergence(&mut self, append: &Message) {
+        self.quarantine(format!(
+            "the cluster has two histories: the log differs from the leader's at or before entry {} of term {}",
+            append.index, append.log_term
         ));
     }
 
@@ -88,7 +97,9 @@ impl Replica {
     /// Returns whether an outgoing message has the flag [`PeerMessage::reports_lost_commits`].
     pub(super) fn reports_lost_commits(&self, message: &Message) -> bool {
         match message.get_msg_type() {
-            MessageType::MsgHeartbeat => self.lost_commits.followers_ahead.contains(&BrokerId(message.to)),
+            MessageType::MsgHeartbeat => {
+                self.lost_commits.followers_ahead.contains(&(message.term, BrokerId(message.to)))
+            }
             MessageType::MsgHeartbeatResponse => self.is_quarantined(),
             _ => false,
         }
@@ -124,10 +135,10 @@ impl Replica {
                 && self.can_evaluate_requests()
                 && response.index >= self.next_index()
             {
-                self.lost_commits.followers_ahead.insert(from);
+                self.lost_commits.followers_ahead.insert((response.term, from));
             }
         }
-        !(self.is_leader() && self.lost_commits.followers_ahead.contains(&from))
+        !(self.is_leader() && self.lost_commits.followers_ahead.contains(&(self.term(), from)))
     }
 
     fn check_leader_has_commits(&mut self, now: MonotonicTime, message: &PeerMessage) -> bool {

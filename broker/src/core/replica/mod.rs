@@ -163,7 +163,7 @@ impl Replica {
             feature_level: settings.feature_level,
             commit_at_startup: node.commit_index(),
             // A broker that has never seen a term has acknowledged nothing.
-            election_guard: (node.term() > 0).then(|| ElectionGuard::new(now)),
+            election_guard: (node.term() > 0).then(ElectionGuard::default),
             lost_commits: LostCommits::default(),
             node,
             clock: LogClock::new(state.log_time_ms(), now),

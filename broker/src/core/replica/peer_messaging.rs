@@ -63,12 +63,9 @@ impl Replica {
             return self.handle_snapshot_notice(now, from, &message.raft);
         }
 
-        match self.check_log_matching(&message) {
-            Err(HaltReason::LogDiverged { index, .. }) if index <= self.commit_index() => {
-                self.quarantine_because_of(&message.raft);
-                return Ok(());
-            }
-            result => result?,
+        if self.violates_log_matching(&message)? {
+            self.quarantine_after_divergence(&message.raft);
+            return Ok(());
         }
         if kind == MessageType::MsgTimeoutNow && self.is_replaying()
             || !self.pass_election_guard(now, from, &message.raft)?
@@ -253,32 +250,23 @@ impl Replica {
         Ok(before.filter(|before| before.term == message.log_term).map(|before| before.chained_crc))
     }
 
-    /// Verifies Raft's Log Matching property: if both logs have an entry with the same index and term, they must be
-    /// identical up to that entry.
-    fn check_log_matching(&self, message: &PeerMessage) -> Result<(), HaltReason> {
+    /// Returns whether the entry before an append has the same index and term here, but another chained checksum.
+    fn violates_log_matching(&self, message: &PeerMessage) -> Result<bool, ReadError> {
         let before = &message.raft;
         let is_current = before.term >= self.node.term();
         if before.get_msg_type() != MessageType::MsgAppend
             || !is_current
             || before.index > self.node.last_index()
         {
-            return Ok(());
+            return Ok(false);
         }
 
         // Raft ignores an append below its commit index, and the checksum of the next one covers this entry too.
         if before.index < self.commit_index() && !self.log().is_entry_id_in_memory(before.index) {
-            return Ok(());
+            return Ok(false);
         }
 
-        match self.node.log().entry_id(before.index)? {
-            Some(own) if own.term == before.log_term && own.chained_crc != message.prev_log_checksum => {
-                Err(HaltReason::LogDiverged {
-                    index: own.index,
-                    expected: message.prev_log_checksum,
-                    found: own.chained_crc,
-                })
-            }
-            _ => Ok(()),
-        }
+        let own = self.node.log().entry_id(before.index)?;
+        Ok(own.is_some_and(|own| own.term == before.log_term && own.chained_crc != message.prev_log_checksum))
     }
 }

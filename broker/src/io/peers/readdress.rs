@@ -71,7 +71,7 @@ pub fn readdress(dir: &Path, addresses: &[(BrokerId, Address)]) -> Result<Broker
     let mut members = vec![own];
     match checkpoints::load_newest(&disk) {
         Ok(newest) => {
-            members.extend(newest.startup_state.state().members().iter().map(|entry| entry.member.id))
+            members.extend(newest.startup_state.state().members().iter().map(|entry| entry.member.id));
         }
         Err(error) if error.needs_other_version() => return Err(unusable(error)),
         // The broker needs the new addresses to fetch a checkpoint from its peers.

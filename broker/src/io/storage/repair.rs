@@ -102,7 +102,10 @@ impl RepairableFault {
 #[derive(Debug, Error)]
 pub(in crate::io) enum RepairFailure {
     /// The broker has no peers.
-    #[error("there is no other broker to fetch an intact copy of the log from")]
+    #[error(
+        "there is no other broker to fetch an intact copy of the log from. If only the end of the log is lost, \
+         `sequor member recover` creates a new cluster from the rest. Otherwise restore a backup"
+    )]
     NoPeers,
     /// A repair could replace entries that the cluster has lost.
     #[error("this broker is quarantined, and keeps its files: see docs/operations.md#lost-commits")]

@@ -189,12 +189,14 @@ impl StateMachine {
             ..self.next_recovery_state(0)
         };
         let revision = self.kv.revision();
-        let deletions = self.deletions_of(&[kinds::ID_RESERVATION, kinds::ID_RESUMED, kinds::RECOVERY_STATE]);
+        let deletions = self.deletions_of(&[kinds::ID_RESUMED, kinds::RECOVERY_STATE]);
         let mut commits = Vec::new();
         if !deletions.is_empty() {
             commits.push(Commit::new_internal(revision, deletions, Bytes::new()));
         }
-        commits.push(recovery_commit(revision.plus(commits.len() as u64), Vec::new(), recovery));
+        // In a transaction of its own, the deletion of a reservation would count as its confirmation.
+        let reservations = self.deletions_of(&[kinds::ID_RESERVATION]);
+        commits.push(recovery_commit(revision.plus(commits.len() as u64), reservations, recovery));
         commits.into_iter().map(|op| EntryEffect::Commit(LoggedOp { op, leader_assignment: () })).collect()
     }
 

@@ -48,7 +48,7 @@ pub(super) async fn check_recovery(client: &Client) -> Result<Vec<Finding>, CliE
         let (level, message) = if status.state.is_paused() {
             (Severity::Warning, "id sequences or tasks are paused after a restore")
         } else {
-            (Severity::Ok, "the recovery after a restore is not finished")
+            (Severity::Ok, "the recovery is not finished")
         };
         Finding::new(level, message, "`sequor recovery status` shows the next command")
     });

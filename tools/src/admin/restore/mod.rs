@@ -33,9 +33,9 @@ use crate::{
     command_line::time_arg::{TimeArg, parse_time_arg},
 };
 
-/// The warning for a data directory whose newest segments are missing.
-const MISSING_TAIL_WARNING: &str = "The newest segments of this broker's log are missing, along with their records. \
-     If another broker survives, recover from its directory instead.\n";
+/// The warning for a data directory that has lost the end of its log.
+const MISSING_TAIL_WARNING: &str = "The end of this broker's log is missing, along with its records. If another \
+     broker has a longer log, recover from its directory instead.\n";
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\

@@ -95,9 +95,10 @@ fn repair(args: &RepairArgs, output: &mut BufferedStdout) -> Result<(), CliError
         })?;
         let Some(corruption) = inspection.segment_findings().next().cloned() else {
             if inspection.lost_log_end_finding().is_some() {
-                output.push_line(
-                    "the end of the log is lost: the broker fetches it from its peers when it starts",
-                );
+                return Err(CliExitCode::Error.with_message(
+                    "the end of the log is lost, and a copy cannot prove where it was: the broker fetches it from its \
+                     peers when it starts. Without peers, run `sequor member recover` on the longest log",
+                ));
             }
             break;
         };

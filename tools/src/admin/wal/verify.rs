@@ -138,8 +138,8 @@ fn to_exit_result(
         }
         Some(LogComparisonResult::Differs { index, .. }) => {
             return Err(CliExitCode::Error.with_message(format!(
-                "the logs differ at index {index}, which was committed: do not modify any data directory, and do not \
-                 start a broker on the directory whose log differs from the others"
+                "the logs differ at index {index}, which was committed: do not modify any data directory, and see \
+                 docs/operations.md#lost-commits"
             )));
         }
         Some(LogComparisonResult::Same(_)) | None => {}
