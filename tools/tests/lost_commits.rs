@@ -40,7 +40,8 @@ fn commit_on_two_brokers() -> Cluster {
     cluster.kill(LAGGING);
     (2..=4).for_each(|id| assert_eq!(allocate_id(&cluster), id));
     // A clean shutdown would write a checkpoint, which also shows how long the log was.
-    let commit = cluster.status().iter().filter_map(|row| row["commit"].as_u64()).max().unwrap();
+    let commit =
+        cluster.wait_for_status("the commit index", |rows| rows[HOLDER].commit.max(rows[DAMAGED].commit));
     wait_for("the durable end", || {
         let file = fs::read(cluster.path("made/broker-2/durable-end")).unwrap();
         (u64::from_le_bytes(file[16..24].try_into().unwrap()) >= commit).then_some(())

@@ -301,7 +301,11 @@ impl Cluster {
         })
     }
 
-    fn wait_for_status<T>(&self, what: &str, condition: impl Fn(&[BrokerStatusRow]) -> Option<T>) -> T {
+    pub(crate) fn wait_for_status<T>(
+        &self,
+        what: &str,
+        condition: impl Fn(&[BrokerStatusRow]) -> Option<T>,
+    ) -> T {
         let mut poller = self.poller();
         wait_for(what, || condition(&poller.status()?))
     }
