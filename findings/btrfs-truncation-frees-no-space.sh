@@ -4,7 +4,7 @@
 # Seen with  Linux 7.3. Needs root, loop devices, btrfs-progs and e2fsprogs.
 # Expected   Truncating a file from 32 MiB to 8 KiB frees almost 32 MiB, as it does on ext4. There is no snapshot.
 # Seen       du shows 8 KiB, but df shows no more free space. Btrfs keeps a whole extent while a file uses a part of it.
-# Matters    A log that releases the unused rest of its preallocated files still fills the disk, and du does not say why.
+# Matters    A log that releases the unused rest of its preallocated files still fills the disk, and du hides that.
 # Do         Copy the used part to a new file without sharing its blocks, and rename the copy.
 set -euo pipefail
 require_version() {  # 'VERSION|...' COMMAND...

@@ -194,6 +194,7 @@ fn readers_leave_each_failed_follower_within_two_seconds_and_end_up_on_the_leade
                 let delay = cluster.elapsed() - started;
                 assert!(delay < Duration::from_secs(2), "fault {seed}, round {offset}: {delay:?}");
                 // A follower with a stalled disk may deliver to one reader before it ends both subscriptions.
+                // The rest of the two seconds passes in simulated time.
                 sleep(Duration::from_secs(2).saturating_sub(delay)).await;
                 let moved = read_count_of(&writer, leader).await - leader_reads;
                 assert_eq!(moved, 2 * offset, "fault {seed}: the readers that have moved to the leader");

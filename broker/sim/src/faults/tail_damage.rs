@@ -102,7 +102,8 @@ impl SimWorld {
             result => {
                 let first = blocks[0].prev_entry.index + 1;
                 return violation_error(format!(
-                    "broker {broker} has lost its synced entries from {first} on ({damage:?}), and starts with {result:?}"
+                    "broker {broker} has lost its synced entries from {first} on ({damage:?}), and starts with \
+                     {result:?}"
                 ));
             }
         }
