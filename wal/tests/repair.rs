@@ -146,6 +146,26 @@ fn check_repair_of_each_sector(harness: &Harness, state: EntryId) {
 }
 
 #[test]
+fn zeroed_range_across_two_segments_is_repaired_and_not_taken_for_a_trim() {
+    let harness = five_segment_log();
+    let names = harness.segment_names();
+    let checkpoint = harness.log.last_entry_id();
+    for pair in names[..4].windows(2) {
+        let length = harness.file_content(&pair[0]).len();
+        for start in (0..length).step_by(512) {
+            for bytes_of_next in [0, 512, 1024] {
+                let case = format!("from byte {start} of {} to byte {bytes_of_next} of the next", pair[0]);
+                let disk = harness.disk.durable_copy();
+                disk.overwrite_durably(&pair[0], start as u64, &vec![0; length - start]);
+                disk.overwrite_durably(&pair[1], 0, &vec![0; bytes_of_next]);
+                let log = repair_all_after(checkpoint, &disk, &mut peer(&harness)).expect(&case);
+                assert!(all_entries(&log) == all_entries(&harness.log), "{case}");
+            }
+        }
+    }
+}
+
+#[test]
 fn flipped_bit_in_any_byte_of_a_header_is_repaired() {
     let harness = five_segment_log();
     let original = all_entries(&harness.log);

@@ -184,12 +184,11 @@ impl RepairPlan {
         let verified = verified_prev_entry(&header, &first);
         // Only the checksum of the whole block confirms the term of its predecessor.
         let is_first_intact = matches!(items.first(), Some(ScanItem::Block(..)));
+        // With a corrupt header, a repair of the previous segment cannot see where this one starts, and may end too early.
+        let is_start_visible = verified.is_some() && first_block_kind_and_prev(disk, id)?.is_some();
         let earlier = match verified {
             // The fault is in this segment, and its start is known, so the earlier segments need not be read.
-            // With a corrupt header, a repair of the previous segment has not seen that start, and may end too early.
-            Some(last_entry)
-                if is_corrupt && is_first_intact && first_block_kind_and_prev(disk, id)?.is_some() =>
-            {
+            Some(last_entry) if is_corrupt && is_first_intact && is_start_visible => {
                 EarlierSegments { previous_file_name: None, last_entry, last_committed_entry: start }
             }
             _ => EarlierSegments::read(disk, &names, id, incarnation, start)?,
@@ -213,11 +212,11 @@ impl RepairPlan {
             }
             // The previous segment has lost its end, which recovery reports at the first block of this segment. Repair
             // the previous segment instead.
-            Some(_) => {
+            Some(_) if is_start_visible => {
                 return Self::for_segment(disk, identity, start, earlier.previous_file_name.unwrap_or(file));
             }
             // Even if the unreadable first block was a truncation, it cannot have hidden committed entries.
-            None => earlier.last_committed_entry,
+            Some(_) | None => earlier.last_committed_entry,
         };
         let blocks = items.into_iter().filter_map(|item| match item {
             ScanItem::Block(_, block) => Some(block),

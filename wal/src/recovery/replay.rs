@@ -188,8 +188,7 @@ impl LogReplay {
         Ok(())
     }
 
-    /// Records a segment that holds data but has no valid header. This is corruption, because a header is synced before
-    /// the segment is used.
+    /// Records a used segment that has lost its header or all its blocks. That is never a torn write.
     pub(crate) fn record_unreadable_segment(&mut self, corruption: CorruptionDetails) {
         self.record_fault(InvalidBlock { corruption, is_proven_corrupt: true });
     }

@@ -161,8 +161,24 @@ impl SegmentScanner {
         }
 
         let last_index = scan.last_index();
+        if last_index.is_some() {
+            self.record_blank_segments_as_corrupt();
+        }
         self.replay.replay_segment(&handle, &header, scan)?;
         Ok(Some(UsedSegment { handle, header, last_index }))
+    }
+
+    /// Segments are used in id order, so a blank one before a valid block has lost its content. At the start of the log,
+    /// that would otherwise look like a trim.
+    fn record_blank_segments_as_corrupt(&mut self) {
+        for SpareSegment { header, .. } in self.blank_segments.drain(..) {
+            self.replay.record_unreadable_segment(CorruptionDetails {
+                file: segment::file_name(header.segment_id),
+                offset: header.first_block_position(),
+                expected: "a block, because a later segment has one".into(),
+                found: "zeros".into(),
+            });
+        }
     }
 
     /// Checks that no segment up to `in_use`, the newest segment that was written to, has been zeroed.
