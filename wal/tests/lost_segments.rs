@@ -79,7 +79,7 @@ fn zeroed_newest_segment_is_not_mistaken_for_a_spare() {
         let plan = RepairPlan::for_segment(
             &disk,
             &identity(),
-            EntryId::before_first_entry(&identity().cluster_id),
+            |_| EntryId::before_first_entry(&identity().cluster_id),
             &file,
         );
         assert!(matches!(plan, Err(RepairError::UnknownRange { .. })), "{plan:?}");
@@ -99,7 +99,7 @@ fn repair_plan_reports_whether_the_end_of_the_log_is_known() {
         let plan = RepairPlan::for_segment(
             &disk,
             &identity(),
-            EntryId::before_first_entry(&identity().cluster_id),
+            |_| EntryId::before_first_entry(&identity().cluster_id),
             &file,
         )
         .unwrap();

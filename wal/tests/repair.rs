@@ -84,7 +84,8 @@ fn repair_all_after(
         match open_log_after(state, disk) {
             Ok(log) => return Ok(log),
             Err(corruption) => {
-                RepairPlan::for_segment(disk, &identity(), state, &corruption.file)?.execute(disk, source)?;
+                RepairPlan::for_segment(disk, &identity(), |_| state, &corruption.file)?
+                    .execute(disk, source)?;
             }
         }
     }
@@ -166,6 +167,27 @@ fn zeroed_range_across_two_segments_is_repaired_and_not_taken_for_a_trim() {
 }
 
 #[test]
+fn first_segment_of_a_trimmed_log_keeps_its_start_if_the_next_one_reports_the_damage() {
+    let mut harness = Harness::new();
+    for _ in 0..60 {
+        let index = harness.append_synced(1, "entry");
+        harness.log.set_commit_index(index);
+    }
+    let table = harness.log.segment_table(60);
+    let start_of = |file: &str| table.entry_before_segment(file).unwrap();
+    let [trimmed, first, second] = [1, 2, 3].map(segment_file_name);
+    let disk = harness.disk.durable_copy();
+    disk.remove(&trimmed).unwrap();
+    disk.overwrite_durably(&first, 512, &[0; 512]);
+    disk.overwrite_durably(&first, 2048, &vec![0; harness.file_content(&first).len() - 2048]);
+
+    let plan = RepairPlan::for_segment(&disk, &identity(), start_of, &second).unwrap();
+    plan.execute(&disk, &mut peer(&harness)).unwrap();
+    let log = open_log_after(harness.log.last_entry_id(), &disk).unwrap();
+    assert_eq!(log.first_index(), start_of(&first).index + 1);
+}
+
+#[test]
 fn flipped_bit_in_any_byte_of_a_header_is_repaired() {
     let harness = five_segment_log();
     let original = all_entries(&harness.log);
@@ -198,7 +220,7 @@ fn later_block_at_the_start_of_a_segment_is_not_taken_for_its_first() {
         &harness.file_content(&segment_file_name(2))[1536..2048],
     );
     let plan =
-        RepairPlan::for_segment(&disk, &identity(), initial_entry_id(), &segment_file_name(2)).unwrap();
+        RepairPlan::for_segment(&disk, &identity(), |_| initial_entry_id(), &segment_file_name(2)).unwrap();
     plan.execute(&disk, &mut peer(&harness)).unwrap();
     assert_eq!(all_entries(&open_log(&disk).unwrap()), all_entries(&harness.log));
 }
@@ -325,7 +347,7 @@ fn crash_during_repair_leaves_the_old_or_the_new_segment() {
 
     let corrupted = harness.disk.durable_copy();
     let plan = |disk: &MemoryDisk| {
-        RepairPlan::for_segment(disk, &identity(), initial_entry_id(), &segment_file_name(2))
+        RepairPlan::for_segment(disk, &identity(), |_| initial_entry_id(), &segment_file_name(2))
     };
     let before = corrupted.total_counters();
     plan(&corrupted).unwrap().execute(&corrupted, &mut peer).unwrap();
@@ -365,7 +387,7 @@ fn first_block_is_repaired_even_with_a_later_checkpoint() {
     for id in [1, 2] {
         let disk = harness.disk.durable_copy();
         disk.overwrite_durably(&segment_file_name(id), 512, &[0; 512]);
-        RepairPlan::for_segment(&disk, &identity(), state, &segment_file_name(id))
+        RepairPlan::for_segment(&disk, &identity(), |_| state, &segment_file_name(id))
             .unwrap()
             .execute(&disk, &mut peer)
             .unwrap();
@@ -383,7 +405,7 @@ fn plan_reports_the_positions_around_each_gap() {
     harness.disk.flip_bit(&segment_file_name(1), 3 * 512 + 95, 1);
     harness.disk.overwrite_durably(&segment_file_name(1), 5 * 512, &[0; 1024]);
     let repair =
-        RepairPlan::for_segment(&harness.disk, &identity(), initial_entry_id(), &segment_file_name(1))
+        RepairPlan::for_segment(&harness.disk, &identity(), |_| initial_entry_id(), &segment_file_name(1))
             .unwrap();
     let gaps: Vec<MissingEntryRange> = repair.missing_ranges().collect();
     assert_eq!(
@@ -422,7 +444,8 @@ fn repair_rejects_wrong_entries_and_failing_sources() {
     let error = repair_all(&harness.disk, &mut UnreachableSource).unwrap_err();
     assert!(matches!(error, RepairError::Source { index: 8, .. }), "{error}");
     assert_eq!(harness.file_content(&segment_file_name(2)), corrupted);
-    let error = RepairPlan::for_segment(&harness.disk, &identity(), initial_entry_id(), "vote").unwrap_err();
+    let error =
+        RepairPlan::for_segment(&harness.disk, &identity(), |_| initial_entry_id(), "vote").unwrap_err();
     assert!(matches!(error, RepairError::NotASegment { .. }), "{error}");
 }
 
@@ -483,7 +506,7 @@ fn repair_of_one_entry_reads_no_other_segment() {
     disk.flip_bit(&segment_file_name(3), 20_000, 0);
     let before = disk.bytes_copied_by_reads() + harness.disk.bytes_copied_by_reads();
     let plan =
-        RepairPlan::for_segment(&disk, &identity(), initial_entry_id(), &segment_file_name(3)).unwrap();
+        RepairPlan::for_segment(&disk, &identity(), |_| initial_entry_id(), &segment_file_name(3)).unwrap();
     let entries = read_gap_entries(&harness.disk, plan.missing_ranges().next().unwrap(), usize::MAX).unwrap();
     assert_eq!(plan.execute(&disk, &mut entries.into_iter()).unwrap(), 1);
 
@@ -500,7 +523,7 @@ fn repair_can_trim_the_log_at_any_entry_after_the_corrupt_one() {
             let disk = harness.disk.durable_copy();
             disk.flip_bit(&segment_file_name(id), 20_000, 0);
             let mut plan =
-                RepairPlan::for_segment(&disk, &identity(), initial_entry_id(), &segment_file_name(id))
+                RepairPlan::for_segment(&disk, &identity(), |_| initial_entry_id(), &segment_file_name(id))
                     .unwrap();
             plan.skip_entries_through(harness.log.entry_id(index).unwrap().unwrap());
             plan.execute(&disk, &mut Vec::new().into_iter()).unwrap();

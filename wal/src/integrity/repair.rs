@@ -148,11 +148,13 @@ pub enum RepairError {
 }
 
 impl RepairPlan {
-    /// Plans the repair by reading the corrupt segment `file` and its neighbours. Changes nothing. `start` is the last
-    /// included entry of one of the caller's checkpoints; it matters only if the log has been trimmed.
+    /// Plans the repair by reading the corrupt segment `file` and its neighbours. Changes nothing. The plan is for the
+    /// previous segment if that has lost its end.
+    ///
+    /// `start_of` returns the committed entry that precedes a segment according to the caller's checkpoint. It matters
+    /// only if the log has been trimmed, and the files no longer show where that segment starts.
     ///
     /// `file` may also be the missing segment that [precedes](Self::segment_name_before_first) the first existing one.
-    /// The repaired log then starts after `start`.
     ///
     /// # Errors
     /// Returns [`RepairError::NotASegment`] if `file` is not a segment name, [`RepairError::UnknownRange`] if the
@@ -161,7 +163,7 @@ impl RepairPlan {
     pub fn for_segment(
         disk: &dyn Disk,
         identity: &BrokerIdentity,
-        start: EntryId,
+        start_of: impl Fn(&str) -> EntryId,
         file: &str,
     ) -> Result<Self, RepairError> {
         let id =
@@ -169,6 +171,7 @@ impl RepairPlan {
         let incarnation =
             identity.incarnation.ok_or(OpenError::NoIncarnation { broker: identity.broker_id })?;
         let names = disk.list().map_err(|source| io_error("list", "the data directory", source))?;
+        let start = start_of(file);
         let state = start.index;
         let is_complete =
             start.index == 0 || segment_names_and_ids(&names).next().is_some_and(|(_, first)| first == 1);
@@ -181,7 +184,10 @@ impl RepairPlan {
         let is_corrupt =
             items.iter().any(|item| matches!(item, ScanItem::Fault(fault) if fault.is_proven_corrupt));
         let first = bytes.slice(usize::try_from(header.first_block_position()).expect("within the file")..);
-        let verified = verified_prev_entry(&header, &first);
+        let verified = match items.first() {
+            Some(ScanItem::Block(_, block)) => Some(block.header.prev_entry()),
+            Some(ScanItem::Fault(_)) | None => verified_prev_entry(&header, &first),
+        };
         // Only the checksum of the whole block confirms the term of its predecessor.
         let is_first_intact = matches!(items.first(), Some(ScanItem::Block(..)));
         // With a corrupt header, a repair of the previous segment cannot see where this one starts, and may end too early.
@@ -213,7 +219,12 @@ impl RepairPlan {
             // The previous segment has lost its end, which recovery reports at the first block of this segment. Repair
             // the previous segment instead.
             Some(_) if is_start_visible => {
-                return Self::for_segment(disk, identity, start, earlier.previous_file_name.unwrap_or(file));
+                return Self::for_segment(
+                    disk,
+                    identity,
+                    start_of,
+                    earlier.previous_file_name.unwrap_or(file),
+                );
             }
             // Even if the unreadable first block was a truncation, it cannot have hidden committed entries.
             Some(_) | None => earlier.last_committed_entry,

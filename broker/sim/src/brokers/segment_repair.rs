@@ -61,7 +61,8 @@ impl SimWorld {
         let identity = machine.identity();
         let Ok(state) = machine.load_startup_state(&disk) else { return Ok(RepairAttempt::Blocked) };
 
-        let mut plan = RepairPlan::for_segment(&disk, &identity, state.entry_before_segment(file), file)?;
+        let mut plan =
+            RepairPlan::for_segment(&disk, &identity, |file| state.entry_before_segment(file), file)?;
         let mut adopted = None;
         let entries = 'fetch: loop {
             let missing = match self.fetch_missing_entries(&plan, &peers) {

@@ -93,9 +93,11 @@ impl Repairer {
         file: &str,
         retries: &mut RepairRetries<'_>,
     ) -> Result<RepairOutcome, RepairFailure> {
-        let start = self.checkpoint.borrow().as_ref().map(|start| start.entry_before_segment(file));
-        let start = start.unwrap_or_else(|| EntryId::before_first_entry(&self.local_log.identity.cluster_id));
-        let mut plan = self.plan_segment_repair(start, file.to_owned()).await?;
+        let checkpoint = self.checkpoint.borrow().clone();
+        let log_start = EntryId::before_first_entry(&self.local_log.identity.cluster_id);
+        let start_of =
+            move |file: &str| checkpoint.as_ref().map_or(log_start, |it| it.entry_before_segment(file));
+        let mut plan = self.plan_segment_repair(start_of, file.to_owned()).await?;
         let mut adopted = None;
         let entries = loop {
             let mut unfilled = match self.fetch_gaps(plan.missing_ranges()).await {
@@ -134,14 +136,16 @@ impl Repairer {
         Ok(RepairOutcome::Trimmed)
     }
 
-    /// Plans the repair of the segment `file`. If the file is missing, its entries are assumed to follow `start`.
+    /// Plans the repair of the segment `file`: see [`RepairPlan::for_segment`].
     pub(super) async fn plan_segment_repair(
         &self,
-        start: EntryId,
+        start_of: impl Fn(&str) -> EntryId + Send + 'static,
         file: String,
     ) -> Result<RepairPlan, RepairFailure> {
         let plan = self
-            .run_disk_task(move |local| RepairPlan::for_segment(&*local.disk, &local.identity, start, &file))
+            .run_disk_task(move |local| {
+                RepairPlan::for_segment(&*local.disk, &local.identity, start_of, &file)
+            })
             .await?;
         if !plan.is_log_end_known() {
             if self.is_sole_member() {

@@ -134,7 +134,7 @@ impl Repairer {
 
     /// Writes the entries from `start` up to the local log into the new segment `file`.
     async fn backfill_segment(&self, start: EntryId, file: String) -> FetchResult<()> {
-        let plan = self.plan_segment_repair(start, file).await?;
+        let plan = self.plan_segment_repair(move |_| start, file).await?;
         match self.fetch_gaps(plan.missing_ranges()).await {
             Ok(entries) => self.execute_plan(plan, entries).await.map(Ok),
             Err(gap) => {

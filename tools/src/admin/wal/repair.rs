@@ -87,6 +87,8 @@ fn repair(args: &RepairArgs, output: &mut BufferedStdout) -> Result<(), CliError
     let state = states.filter_map(|index| Checkpoint::load(&disk, index).ok()?).next();
     let table = state.as_ref().and_then(SegmentTable::from_checkpoint);
     let start = state.map_or(EntryId::before_first_entry(&identity.cluster_id), |state| state.last_entry());
+    let start_of =
+        |file: &str| table.as_ref().and_then(|table| table.entry_before_segment(file)).unwrap_or(start);
 
     let mut repaired: Vec<CorruptionDetails> = Vec::new();
     loop {
@@ -108,14 +110,13 @@ fn repair(args: &RepairArgs, output: &mut BufferedStdout) -> Result<(), CliError
                 .with_message(format!("{corruption}; rewriting the segment did not fix it")));
         }
 
-        let before =
-            table.as_ref().and_then(|table| table.entry_before_segment(&corruption.file)).unwrap_or(start);
-        let fetched = RepairPlan::for_segment(&disk, &identity, before, &corruption.file).and_then(|plan| {
-            if !plan.is_log_end_known() {
-                mark_log_end_lost(&disk)?;
-            }
-            plan.execute(&disk, &mut copies)
-        });
+        let fetched =
+            RepairPlan::for_segment(&disk, &identity, start_of, &corruption.file).and_then(|plan| {
+                if !plan.is_log_end_known() {
+                    mark_log_end_lost(&disk)?;
+                }
+                plan.execute(&disk, &mut copies)
+            });
 
         match fetched {
             Ok(entries) => {
