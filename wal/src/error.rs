@@ -19,7 +19,7 @@ pub enum ReadError {
     },
     /// The bytes on disk differ from what was written, or the device cannot read them.
     #[error("{0}; this broker must stop because its log is corrupt")]
-    Corrupt(#[from] CorruptionDetails),
+    Corrupt(CorruptionDetails),
     /// The entry is not in the page cache, and the read is non-blocking. See
     /// [`Log::prefetch_task`](crate::Log::prefetch_task).
     #[error("the read would block: the data at byte {position} of {file} is not in the page cache")]
@@ -44,7 +44,7 @@ pub enum ReadError {
 pub enum OpenError {
     /// Bytes that were proven durable are corrupt. Recovery did not modify the data directory.
     #[error("{0}; nothing was modified: leave the directory unchanged")]
-    Corrupt(#[from] CorruptionDetails),
+    Corrupt(CorruptionDetails),
     /// The newest part of the log is missing, although this broker has acknowledged its entries. Recovery did not
     /// modify the data directory. [`LogRestorer`](crate::LogRestorer) can restore such a log.
     #[error("{0}; the newest part of the log is lost, and this broker had acknowledged it")]
@@ -101,6 +101,19 @@ pub enum OpenError {
     /// A write or sync failed during recovery.
     #[error(transparent)]
     Sync(#[from] SyncError),
+}
+
+// `#[from]` would also make the details the error's source, and an error chain would print them twice.
+impl From<CorruptionDetails> for ReadError {
+    fn from(details: CorruptionDetails) -> Self {
+        Self::Corrupt(details)
+    }
+}
+
+impl From<CorruptionDetails> for OpenError {
+    fn from(details: CorruptionDetails) -> Self {
+        Self::Corrupt(details)
+    }
 }
 
 impl From<ReadError> for OpenError {

@@ -204,8 +204,9 @@ impl RepairPlan {
         let claimed = claimed.map(|block| block.prev_entry()).filter(|before| *before == earlier.last_entry);
         let before = match verified.or(claimed) {
             Some(before) if before.is_same_entry(earlier.last_entry) => earlier.last_entry,
+            // The start may be wrong, or a repair of the previous segment has taken over committed entries of this one.
             Some(before)
-                if !is_first_intact
+                if (!is_first_intact || before.index < earlier.last_committed_entry.index)
                     && before.index <= earlier.last_entry.index
                     && earlier.previous_file_name.is_some() =>
             {
