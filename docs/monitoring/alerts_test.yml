@@ -181,3 +181,17 @@ tests:
               summary: A transaction has been open for 15 minutes.
               description: "`sequor transaction list` shows its owner and its timeout. Check that the owner is running."
       - { eval_time: 25m, alertname: SequorTransactionOld, exp_alerts: [] }
+
+  - name: a broker returns with commits that the cluster has lost
+    interval: 1m
+    input_series:
+      - { series: 'sequor_quarantined{job="sequor", instance="a"}', values: "0 0 1" }
+    alert_rule_test:
+      - { eval_time: 1m, alertname: SequorCommitsLost, exp_alerts: [] }
+      - eval_time: 2m
+        alertname: SequorCommitsLost
+        exp_alerts:
+          - exp_labels: { severity: critical, job: sequor, instance: a }
+            exp_annotations:
+              summary: The cluster has lost committed writes, which a still has.
+              description: "Do not replace that broker. See 'Lost commits' in docs/operations.md."

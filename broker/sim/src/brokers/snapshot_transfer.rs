@@ -149,7 +149,12 @@ impl SimWorld {
         let end = acknowledged_log_end(machine.disk(), &machine.identity())?;
         let now = self.local_time(source);
         self.core(source).expect("the source is awake").handle_snapshot_request(now, BrokerId(broker), end);
-        Ok(Snapshot::load_newest_without_entry(self.machine(source).disk(), missing).ok().flatten())
+        let snapshot =
+            Snapshot::load_newest_without_entry(self.machine(source).disk(), missing).ok().flatten();
+        if let Some((snapshot, applied)) = snapshot.as_ref().zip(self.machine(broker).last_applied_term) {
+            assert!(!snapshot.conflicts_with(applied), "a snapshot would quarantine broker {broker}");
+        }
+        Ok(snapshot)
     }
 
     fn install_snapshot(&mut self, broker: u64, source: u64) -> Result<SnapshotInstallStep, SyncError> {

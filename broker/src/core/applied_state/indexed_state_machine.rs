@@ -19,6 +19,7 @@ use super::{
     record_times::RecordTimes,
     sparse_index::{BYTES_PER_MARK, ByteCounter, LogIndexes, MS_PER_MARK, SparseIndex},
     state_pins::{ReaderPins, StatePins},
+    term_history::AppliedTerm,
     value_reader::LogValueReader,
 };
 use crate::core::{HaltReason, replica::Replica, work_budget::WorkBudget};
@@ -80,6 +81,10 @@ impl AppliedState {
     /// Returns the index of the last applied entry.
     pub(in crate::core) fn applied_index(&self) -> Index {
         self.applied_index
+    }
+
+    pub(in crate::core) fn last_applied_term(&self) -> Option<AppliedTerm> {
+        self.indexes.terms.newest()
     }
 
     pub(in crate::core) fn offset_index(&self) -> &SparseIndex {
@@ -168,6 +173,7 @@ impl AppliedState {
         assert_eq!(entry.index, self.applied_index + 1, "entries are applied in order, each once");
         if !entry.data.is_empty() {
             self.apply_effects(entry, keys, on_effect)?;
+            self.indexes.terms.record_entry(entry.index, entry.term, self.machine.entry_wall_ms());
         }
 
         self.applied_index = entry.index;

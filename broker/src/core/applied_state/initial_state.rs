@@ -25,12 +25,13 @@ use sequor_state::{
 use sequor_wal::{Checkpoint, CheckpointError, Disk, EntryId, Index, IoPriority, Log, SegmentTable};
 use thiserror::Error;
 
-use super::{sparse_index::LogIndexes, state_pins::StatePins};
+use super::{sparse_index::LogIndexes, state_pins::StatePins, term_history::AppliedTerm};
 
 const SPARSE_INDEXES_SECTION: Section = Section::new(6, &[]);
 const LOG_START_SECTION: Section = Section::new(11, &[]);
 const HISTORY_SECTION: Section = Section::new(14, &[]);
 const PLACEMENTS_SECTION: Section = Section::new(17, &[]);
+pub(super) const TERMS_SECTION: Section = Section::new(18, &[]);
 
 /// A state machine with its log position and indexes, from which a core can start.
 #[derive(Clone, Debug)]
@@ -91,6 +92,7 @@ impl CoreStartupState {
         (indexes.changes, indexes.min_record_index) =
             reader.take_optional(HISTORY_SECTION)?.unwrap_or_default();
         indexes.placements = reader.take_optional(PLACEMENTS_SECTION)?.unwrap_or_default();
+        indexes.terms = reader.take_optional(TERMS_SECTION)?.unwrap_or_default();
         let log_start_upper_bound = reader.take_optional(LOG_START_SECTION)?.unwrap_or(Index::MAX);
         reader.finish()?;
 
@@ -153,6 +155,7 @@ impl CoreStartupState {
             HISTORY_SECTION.encode(level, &(&self.indexes.changes, self.indexes.min_record_index)),
             LOG_START_SECTION.encode(level, &log_start),
             PLACEMENTS_SECTION.encode(level, &self.indexes.placements),
+            TERMS_SECTION.encode(level, &self.indexes.terms),
         ]);
         sections.extend(self.segment_table.as_ref().map(SegmentTable::to_section));
         let EntryId { index, term, chained_crc } = self.last_entry;
@@ -169,6 +172,12 @@ impl CoreStartupState {
     #[must_use]
     pub fn last_index(&self) -> Index {
         self.last_entry.index
+    }
+
+    /// Returns the newest term with a write that the state includes.
+    #[must_use]
+    pub fn last_applied_term(&self) -> Option<AppliedTerm> {
+        self.indexes.terms.newest()
     }
 
     /// Returns the table of segments that startup need not read, if the checkpoint has one.

@@ -30,7 +30,11 @@ use sequor_wal::{
 };
 
 pub use super::snapshot_receiver::SnapshotReceiver;
-use super::snapshot_receiver::{disk_error, save_with_segment_table};
+use super::{
+    initial_state::TERMS_SECTION,
+    snapshot_receiver::{disk_error, save_with_segment_table},
+    term_history::{AppliedTerm, TermHistory},
+};
 use crate::core::CoreStartupState;
 
 /// A checkpoint that is transferred from one broker to another.
@@ -113,6 +117,17 @@ impl Snapshot {
             Err(SectionError::UnsupportedLevel(error)) => Err(error),
             _ => Ok(()),
         }
+    }
+
+    /// Returns whether the checkpoint proves that its cluster has lost entries which the receiver has applied. The
+    /// receiver must then keep its files. An invalid checkpoint proves nothing.
+    #[must_use]
+    pub fn conflicts_with(&self, applied: AppliedTerm) -> bool {
+        Checkpoint::decode(self.last_index, &self.checkpoint_data).is_ok_and(|checkpoint| {
+            SectionReader::new(checkpoint.sections.iter().map(|section| (section.id, section.content())))
+                .and_then(|mut reader| reader.take::<TermHistory>(TERMS_SECTION))
+                .is_ok_and(|history| history.conflicts_with(checkpoint.last_entry(), applied))
+        })
     }
 
     /// Starts installing this snapshot on a broker that has no running core. Blocks on disk I/O.

@@ -18,7 +18,10 @@ use sequor_state::state_machine::StateMachine;
 use sequor_wal::Index;
 use serde::{Deserialize, Serialize};
 
-use super::{change_index::ChangeIndex, placement_index::PlacementIndex, record_times::RecordTimes};
+use super::{
+    change_index::ChangeIndex, placement_index::PlacementIndex, record_times::RecordTimes,
+    term_history::TermHistory,
+};
 
 /// Bytes of log between two marks of the sparse index.
 pub(in crate::core) const BYTES_PER_MARK: usize = 64 << 10;
@@ -42,6 +45,9 @@ pub(in crate::core) struct LogIndexes {
     /// A checkpoint stores this in a section of its own.
     #[serde(skip)]
     pub(super) placements: PlacementIndex,
+    /// A checkpoint stores this in a section of its own.
+    #[serde(skip)]
+    pub(super) terms: TermHistory,
 }
 
 impl LogIndexes {

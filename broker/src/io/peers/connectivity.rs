@@ -70,9 +70,9 @@ pub(in crate::io) async fn advise_without_leader(peers: Rc<PeerConnections>) {
         if !unreachable.is_empty() && !std::mem::replace(&mut has_logged, true) {
             tracing::warn!(
                 unreachable = unreachable.join(" "),
-                "this broker has no leader, and no connection to some members. Start them, or check the network. If \
-                 their addresses have changed, stop all brokers and run `sequor member readdress`: see \
-                 docs/operations.md#change-all-addresses"
+                "this broker has no leader, and no connection to some members. If it is a copy of a running broker, \
+                 stop it. Otherwise start them, or check the network. If their addresses have changed, stop all \
+                 brokers and run `sequor member readdress`: see docs/operations.md#change-all-addresses"
             );
         }
     }

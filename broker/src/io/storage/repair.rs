@@ -47,7 +47,7 @@ use super::{
 };
 use crate::{
     config::Config,
-    core::{CoreStartupState, DataLossEstimate, HaltReason, VoteRecovery},
+    core::{AppliedTerm, CoreStartupState, DataLossEstimate, HaltReason, VoteRecovery},
     io::{
         DataDirError, ServeError,
         error_chain::format_error_chain,
@@ -74,8 +74,8 @@ pub(in crate::io) enum RepairableFault {
     /// The vote is lost.
     Vote(CorruptionDetails, Box<VoteRecovery>),
     /// Nothing is corrupt, but the given leader has trimmed the entries that this broker needs next, so it needs a
-    /// snapshot.
-    Behind(BrokerId),
+    /// snapshot that includes the given term.
+    Behind(BrokerId, Option<AppliedTerm>),
     /// The broker has discarded its log, and the transfer of the snapshot was interrupted.
     Discarded,
 }
@@ -94,7 +94,7 @@ pub(in crate::io) enum FaultDetection {
 impl RepairableFault {
     /// Returns whether the fault can recur after a successful repair.
     pub(in crate::io) fn may_recur(&self) -> bool {
-        matches!(self, Self::Behind(_))
+        matches!(self, Self::Behind(..))
     }
 }
 
@@ -154,7 +154,7 @@ impl ServeError {
         match self {
             Self::Corrupt(corruptions) => Some(RepairableFault::Log(corruptions.clone())),
             Self::LostEntries { reason } => Some(RepairableFault::LostTail(reason.clone())),
-            Self::NeedsSnapshot { leader } => Some(RepairableFault::Behind(*leader)),
+            Self::NeedsSnapshot { leader, applied } => Some(RepairableFault::Behind(*leader, *applied)),
             Self::Data { source, .. } => match source {
                 DataDirError::Log(OpenError::Corrupt(corruption)) => {
                     Some(RepairableFault::Log(vec![corruption.clone()]))
@@ -212,7 +212,12 @@ pub(in crate::io) async fn repair(
 
     let settings = startup::log_settings(config, &*disk);
     let local_log = LocalLog { disk, identity, settings };
+    let last_applied_term = match fault {
+        RepairableFault::Behind(_, applied) => *applied,
+        _ => start.as_ref().and_then(CoreStartupState::last_applied_term),
+    };
     let repairer = Repairer {
+        last_applied_term,
         broker: Rc::clone(&recovering),
         local_log,
         checkpoint: start.into(),
@@ -268,6 +273,8 @@ pub(super) struct Repairer {
     pub(super) local_log: LocalLog,
     /// The newest readable checkpoint.
     pub(super) checkpoint: RefCell<Option<CoreStartupState>>,
+    /// The last writes that this broker is known to have applied.
+    pub(super) last_applied_term: Option<AppliedTerm>,
     /// All peers that this broker has ever connected to.
     pub(super) known_peers: Vec<BrokerId>,
     /// Whether a peer has already sent a checkpoint during this repair.
@@ -323,8 +330,13 @@ impl Repairer {
             RepairableFault::Discarded => {
                 self.resume_snapshot_transfer(&mut retries("fetching a snapshot")).await
             }
-            RepairableFault::Behind(leader) => {
-                self.fetch_leader_snapshot(*leader, &mut retries("fetching a snapshot from the leader")).await
+            RepairableFault::Behind(leader, _) => {
+                let mut retries = retries("fetching a snapshot from the leader");
+                match self.fetch_leader_snapshot(*leader, &mut retries).await {
+                    // The log is intact, so the broker can start, and report its quarantine to the leader.
+                    Err(RepairFailure::Quarantined) => Ok(()),
+                    result => result,
+                }
             }
             _ if self.is_sole_member() => Err(RepairFailure::NoPeers),
             RepairableFault::LostTail(_) => {

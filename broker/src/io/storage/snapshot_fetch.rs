@@ -3,21 +3,22 @@
 //! Once the broker has discarded its log, it cannot start without a snapshot. It therefore continues an interrupted
 //! transfer with any peer that has the next entry, and starts over only if none has.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, io};
 
 use sequor_protocol::{BrokerId, SnapshotProgress};
-use sequor_wal::{EntryId, Index, MissingEntryRange, RepairError, snapshot_install};
+use sequor_wal::{Disk, EntryId, Index, MissingEntryRange, RepairError, SyncError, snapshot_install};
 use thiserror::Error;
 use tokio::time::{Instant, sleep};
 
 use super::{
+    data_loss_marker::Marker,
     repair::{LOG_TARGET, RepairFailure, Repairer, run_blocking},
     repair_mode::RepairRetries,
     repair_requests,
 };
 use crate::{
     core::{
-        SnapshotReport,
+        AppliedTerm, SnapshotReport,
         applied_state::snapshot::{Snapshot, SnapshotInstallStep, SnapshotReceiver, acknowledged_log_end},
     },
     io::limits::{LEADER_RESPONSE_TIMEOUT, SNAPSHOT_DISK_FULL_BACKOFF, SNAPSHOT_RESUME_TIMEOUT},
@@ -200,7 +201,8 @@ impl Repairer {
         let snapshot = response.and_then(|snapshot| snapshot.ok_or(FetchFailure::NoCheckpoint));
         if let Ok(fetched) = snapshot.as_ref().cloned() {
             let index = fetched.last_index;
-            self.run_disk_task(move |_| fetched.check_feature_level()).await?;
+            let applied = self.last_applied_term;
+            self.run_disk_task(move |local| check_snapshot(&fetched, peer, applied, &*local.disk)).await?;
             self.has_fetched_checkpoint.set(true);
             tracing::info!(target: LOG_TARGET, index, from = %peer, "fetched a checkpoint from another broker");
         }
@@ -357,4 +359,26 @@ fn next_index(step: &SnapshotInstallStep) -> Option<Index> {
         SnapshotInstallStep::Receive(receiver) => Some(receiver.missing_entries().prev_entry.index + 1),
         _ => None,
     }
+}
+
+/// Checks that this version can read the snapshot of `peer`. Quarantines this broker if it lacks the `applied` writes.
+fn check_snapshot(
+    snapshot: &Snapshot,
+    peer: BrokerId,
+    applied: Option<AppliedTerm>,
+    disk: &dyn Disk,
+) -> Result<(), RepairFailure> {
+    snapshot.check_feature_level()?;
+    let Some(lost) = applied.filter(|applied| snapshot.conflicts_with(*applied)) else { return Ok(()) };
+    let reason = format!(
+        "the cluster has lost committed entries: this broker has committed entry {} of term {}, which the snapshot of \
+         broker {peer} does not have",
+        lost.last_index, lost.term
+    );
+    Marker::Quarantine.write(disk, &reason).map_err(|error| SyncError {
+        operation: "write",
+        file: "the quarantine marker".into(),
+        source: io::Error::other(error),
+    })?;
+    Err(RepairFailure::Quarantined)
 }
