@@ -3,9 +3,10 @@
 import assert from "node:assert/strict";
 import { spawn } from "node:child_process";
 import { once } from "node:events";
-import { readFileSync, readdirSync, writeFileSync } from "node:fs";
+import { readFileSync, readdirSync, statSync, writeFileSync } from "node:fs";
 import { createServer } from "node:http";
 import { after, afterEach, test } from "node:test";
+import { setInterval } from "node:timers/promises";
 
 import axe from "axe-core";
 
@@ -56,6 +57,21 @@ async function append(text) {
   await page.keyboard.press("Enter");
   await visit("");
   await expectText("#events", `You sent the record “${text}”`);
+}
+
+/** Returns the disk space of a broker's segments. One that was closed early takes less than its length. */
+function usedSegmentBytes(directory) {
+  let bytes = 0;
+  for (const name of readdirSync(directory).filter((name) => name.startsWith("segment-"))) {
+    try {
+      // A spare segment has only zeros after its header.
+      const isUsed = readFileSync(`${directory}/${name}`).subarray(512, 65_536).some(Boolean);
+      if (isUsed) bytes += statSync(`${directory}/${name}`).blocks * 512;
+    } catch (error) {
+      if (error.code !== "ENOENT") throw error;
+    }
+  }
+  return bytes;
 }
 
 async function screenshot(name, fullPage = true) {
@@ -343,12 +359,13 @@ test("after several trims, the size of the log is that of its segment files", as
     "topics/orders/7": "1007",
     storage: /topics with their own retention\d+ MiB.*Shareaudit60forever30 MiB99%/,
   });
-  const names = readdirSync("sequor-dev/broker-1").filter((name) => name.startsWith("segment-"));
-  const segments = names.map((name) => readFileSync(`sequor-dev/broker-1/${name}`));
-  // A spare segment has only zeros after its header.
-  const used = segments.filter((segment) => segment.subarray(4096, 65_536).some(Boolean));
-  const bytes = used.reduce((sum, segment) => sum + segment.length, 0);
-  await expectText(".disks .card", `Broker 1Log${bytes / 2 ** 20} MiB`);
+  // The broker may still be deleting segments, so both sizes are read again until they agree.
+  for await (const deadline of setInterval(200, Date.now() + TIMEOUT_MS)) {
+    const shown = await page.locator(".disks .card").first().textContent();
+    const mib = usedSegmentBytes("sequor-dev/broker-1") / 2 ** 20;
+    if (Math.abs(shown.match(/Broker 1Log([\d.]+) MiB/)?.[1] - mib) < 1) break;
+    assert.ok(Date.now() < deadline, `the segments take ${mib} MiB, but the page shows ${shown}`);
+  }
 });
 
 test("reports an unreachable cluster and an unreachable gateway", async () => {
