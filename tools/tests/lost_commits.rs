@@ -1,6 +1,11 @@
 //! One broker loses commits, which a second one has never received. Only the third still has them.
 
-use std::{fs, os::unix::fs::FileExt as _, process::Command, time::Duration};
+use std::{
+    fs,
+    os::unix::fs::FileExt as _,
+    process::{Command, Stdio},
+    time::Duration,
+};
 
 use rustix::process::Signal;
 use sequor_client::{Client, Config, IdSequenceError};
@@ -67,6 +72,13 @@ fn lose_commits() -> Cluster {
     assert_eq!(allocate_id(&cluster), 2);
     cluster.run_ok(&["kv", "put", "history", "second"]);
     cluster
+}
+
+fn wait_for_pause(cluster: &Cluster) {
+    wait_for("the pause", || {
+        let status = cluster.run(&["recovery", "status"]).stdout;
+        String::from_utf8(status).unwrap().contains("as broker 1 proved").then_some(())
+    });
 }
 
 #[test]
@@ -139,10 +151,7 @@ async fn ids_and_tasks_pause_until_the_operator_accepts_the_loss() {
     let reserved = invoices.reserve(1, Duration::from_secs(600)).await.unwrap();
 
     cluster.launch(HOLDER);
-    wait_for("the pause", || {
-        let status = cluster.run(&["recovery", "status"]).stdout;
-        String::from_utf8(status).unwrap().contains("as broker 1 proved").then_some(())
-    });
+    wait_for_pause(&cluster);
     assert!(matches!(ids.take(1).await, Err(IdSequenceError::Paused { .. })));
     assert!(stderr_of(&cluster.run(&["once", "task", "--", "true"])).contains("nothing was run"));
     assert!(matches!(invoices.confirm(&reserved).await, Err(IdSequenceError::NotReserved)));
@@ -152,8 +161,46 @@ async fn ids_and_tasks_pause_until_the_operator_accepts_the_loss() {
 
     cluster.kill(HOLDER);
     cluster.wait_for_critical_finding(ALARM);
-    cluster.run_ok(&["recovery", "resume-ids", "--skip", "10"]);
-    cluster.run_ok(&["recovery", "resume-tasks"]);
+    for step in [&["recovery", "resume-ids", "--skip", "10"][..], &["recovery", "resume-tasks"]] {
+        assert!(stderr_of(&cluster.run(step)).contains("with --accept-data-loss"));
+        cluster.run_ok(&[step, &["--accept-data-loss"]].concat());
+    }
     assert_eq!(allocate_id(&cluster), 14);
     cluster.run_ok(&["once", "task", "--", "true"]);
+}
+
+#[test]
+fn snapshot_does_not_replace_lost_commits() {
+    let mut cluster = lose_commits();
+    let first_segments =
+        [1, 2, 3].map(|id| cluster.path(&format!("made/broker-{id}/segment-00000000000000000001")));
+    let records = format!("{}\n", "x".repeat(1 << 19)).repeat(40);
+    assert_eq!(cluster.run_with_input(&["append"], records.as_bytes()).0, 0);
+    cluster.run_ok(&["trim", "--before", "40", "--yes"]);
+    wait_for("the trim", || first_segments[DAMAGED..].iter().all(|file| !file.exists()).then_some(()));
+
+    cluster.launch(HOLDER);
+    cluster.wait_for_critical_finding(ALARM);
+    cluster.wait_for_log(HOLDER, "which the snapshot of broker");
+    wait_for_pause(&cluster);
+    assert!(first_segments[HOLDER].exists());
+}
+
+#[test]
+fn task_does_not_start_if_the_pause_begins_during_its_check() {
+    let mut cluster = lose_commits();
+    let check = "sh -c 'touch checking; until [ -e paused ]; do sleep 0.05; done; exit 1'";
+    let mut once = cluster.command(&["once", "task", "--grace", "1ms", "--check", check, "--"]);
+    once.args(["sh", "-c", "echo attempt >> attempts; exit 1"]).current_dir(cluster.path(""));
+    fs::write(cluster.path("paused"), "").unwrap();
+    once.output().unwrap();
+    ["paused", "checking"].iter().for_each(|name| fs::remove_file(cluster.path(name)).unwrap());
+
+    let retry = once.stderr(Stdio::piped()).spawn().unwrap();
+    wait_for("the check", || cluster.path("checking").exists().then_some(()));
+    cluster.launch(HOLDER);
+    wait_for_pause(&cluster);
+    fs::write(cluster.path("paused"), "").unwrap();
+    assert!(stderr_of(&retry.wait_with_output().unwrap()).contains("nothing was run"));
+    assert_eq!(fs::read_to_string(cluster.path("attempts")).unwrap(), "attempt\n");
 }

@@ -1,9 +1,7 @@
 //! `sequor recovery`: resumes id sequences and tasks after a restore.
 
-use std::time::Duration;
-
 use sequor_cli_common::{
-    cluster_status::{describe_lost_commits, fetch_status_rows},
+    cluster_status::{STATUS_TIMEOUT, describe_lost_commits, fetch_status_rows},
     connection,
     exit_codes::{CliError, CliExitCode},
     global_flags::{GlobalArgs, OutputFormat, parse_number},
@@ -18,9 +16,6 @@ use sequor_client::{
     Client,
     recovery::{RecoveryError, RecoveryState, TaskRecovery},
 };
-
-/// A quarantined broker counts as stopped if it does not respond within this time.
-const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
@@ -67,6 +62,9 @@ Examples:
         /// Number of ids to skip in each sequence.
         #[arg(long, value_name = "COUNT", value_parser = parse_number)]
         skip: u64,
+        /// After lost commits: keep this cluster, although it may repeat fencing tokens.
+        #[arg(long)]
+        accept_data_loss: bool,
     },
     /// Let the tasks of `once` and `run` start again.
     #[command(after_help = "\
@@ -79,6 +77,9 @@ Examples:
         /// Do not check a task before its first attempt.
         #[arg(long)]
         no_check: bool,
+        /// After lost commits: keep this cluster, although it may repeat fencing tokens.
+        #[arg(long)]
+        accept_data_loss: bool,
     },
     /// End the precautions for new sequences and new tasks.
     #[command(after_help = "\
@@ -95,6 +96,11 @@ pub(crate) async fn run(args: RecoveryArgs, global: &GlobalArgs) -> Result<(), C
         if !matches!(args.command, RecoveryCommand::Status { .. }) {
             check_no_quarantined_broker_runs(&client).await?;
         }
+        if let RecoveryCommand::ResumeIds { accept_data_loss: false, .. }
+        | RecoveryCommand::ResumeTasks { accept_data_loss: false, .. } = args.command
+        {
+            check_no_commits_lost(&client).await?;
+        }
         execute(&client, args.command).await.map_err(|error| match error {
             RecoveryError::Ids(error) => error.into(),
             RecoveryError::Kv(error) => error.into(),
@@ -106,9 +112,25 @@ pub(crate) async fn run(args: RecoveryArgs, global: &GlobalArgs) -> Result<(), C
     buffered_stdout::print(&text?)
 }
 
+async fn has_lost_commits(client: &Client) -> Result<bool, CliError> {
+    Ok(client.recovery().status().await?.is_some_and(|status| status.state.lost_commits_holder.is_some()))
+}
+
+/// Refuses to resume a cluster whose fencing tokens may be below ones that it has issued before.
+async fn check_no_commits_lost(client: &Client) -> Result<(), CliError> {
+    if !has_lost_commits(client).await? {
+        return Ok(());
+    }
+    Err(CliExitCode::Precondition.with_message(
+        "nothing was changed: this cluster has lost committed writes, and repeats their fencing tokens, revisions and \
+         offsets. Create a new cluster as in docs/operations.md#lost-commits. If no other system stores these \
+         numbers, keep this one with --accept-data-loss",
+    ))
+}
+
 /// Refuses a step that gives up lost commits, until the operator has stopped the broker that has them.
 pub(super) async fn check_no_quarantined_broker_runs(client: &Client) -> Result<(), CliError> {
-    if client.recovery().status().await?.is_none_or(|status| status.state.lost_commits_holder.is_none()) {
+    if !has_lost_commits(client).await? {
         return Ok(());
     }
     let rows = fetch_status_rows(client, &client.cluster().brokers().await?, STATUS_TIMEOUT).await;
@@ -133,7 +155,7 @@ async fn execute(client: &Client, command: RecoveryCommand) -> Result<String, Re
                 }
             }
         }
-        RecoveryCommand::ResumeIds { name: Some(name), skip } => {
+        RecoveryCommand::ResumeIds { name: Some(name), skip, .. } => {
             recovery.resume_sequence(&name, skip).await?;
             let resumed =
                 client.id_sequences(&name).await?.into_iter().find(|sequence| sequence.name == name);
@@ -144,14 +166,14 @@ async fn execute(client: &Client, command: RecoveryCommand) -> Result<String, Re
             });
             format!("resumed {}{}\n", sanitize(&name), details.unwrap_or_default())
         }
-        RecoveryCommand::ResumeIds { name: None, skip } => {
+        RecoveryCommand::ResumeIds { name: None, skip, .. } => {
             let sequences = format_count_with_noun(recovery.resume_ids(skip).await? as u64, "id sequence");
             format!(
                 "resumed {sequences} and all new ones, each after {}\n",
                 format_count_with_noun(skip, "skipped id")
             )
         }
-        RecoveryCommand::ResumeTasks { no_check } => {
+        RecoveryCommand::ResumeTasks { no_check, .. } => {
             let tasks = if no_check { TaskRecovery::Unchecked } else { TaskRecovery::CheckFirst };
             recovery.resume_tasks(tasks).await?;
             format!("tasks are {}\n", describe_tasks(tasks))

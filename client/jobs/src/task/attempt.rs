@@ -110,6 +110,7 @@ impl TaskAttempt {
     /// - [`TaskError::Paused`] if the cluster was restored or has lost commits, and no operator has resumed tasks.
     /// - [`TaskError::Lock`] if a request fails or the lock is lost. Do not run the work.
     pub async fn next_action(&mut self) -> Result<TaskAction, TaskError> {
+        let was_planned_earlier = self.remaining_retry_steps.is_some();
         loop {
             let Some(plan) = &mut self.remaining_retry_steps else {
                 match Box::pin(self.read_output_or_plan_retry()).await? {
@@ -128,6 +129,10 @@ impl TaskAttempt {
                     rest => return Ok(TaskAction::Wait(rest)),
                 },
                 Some(RetryStep::Run) => {
+                    // Tasks may have been paused during the check or the grace period.
+                    if was_planned_earlier && !self.is_start_recorded() {
+                        Box::pin(self.must_check_after_restore()).await?;
+                    }
                     if Box::pin(self.try_record_start()).await? {
                         return Ok(TaskAction::Work);
                     }
@@ -313,11 +318,15 @@ impl TaskAttempt {
         }
     }
 
+    /// Returns whether the transaction that acquired the lock has also recorded the start of the work.
+    fn is_start_recorded(&self) -> bool {
+        matches!(&self.lock, TaskLock::Shared(lock) if self.task.revision.0 == lock.token().0)
+    }
+
     /// Records the start of the work. Returns `false` if the task has changed since the plan was made.
     async fn try_record_start(&mut self) -> Result<bool, TaskError> {
-        // A shared lock was acquired together with that record.
-        if let TaskLock::Shared(lock) = &mut self.lock
-            && self.task.revision.0 == lock.token().0
+        if self.is_start_recorded()
+            && let TaskLock::Shared(lock) = &mut self.lock
         {
             if lock.validity().remaining().is_zero() {
                 return Err(LockError::Lost.into());
