@@ -74,6 +74,22 @@ fn lose_commits() -> Cluster {
     cluster
 }
 
+/// Like [`lose_commits`], but the running brokers have deleted the entries at which the histories diverge.
+fn lose_commits_and_trim() -> Cluster {
+    let cluster = lose_commits();
+    let records = format!("{}\n", "x".repeat(1 << 19)).repeat(40);
+    assert_eq!(cluster.run_with_input(&["append"], records.as_bytes()).0, 0);
+    cluster.run_ok(&["trim", "--before", "40", "--yes"]);
+    for broker in [DAMAGED, LAGGING] {
+        wait_for("the trim", || (!has_first_segment(&cluster, broker)).then_some(()));
+    }
+    cluster
+}
+
+fn has_first_segment(cluster: &Cluster, broker: usize) -> bool {
+    cluster.path(&format!("made/broker-{}/segment-00000000000000000001", broker + 1)).exists()
+}
+
 fn wait_for_pause(cluster: &Cluster) {
     wait_for("the pause", || {
         let status = cluster.run(&["recovery", "status"]).stdout;
@@ -171,19 +187,25 @@ async fn ids_and_tasks_pause_until_the_operator_accepts_the_loss() {
 
 #[test]
 fn snapshot_does_not_replace_lost_commits() {
-    let mut cluster = lose_commits();
-    let first_segments =
-        [1, 2, 3].map(|id| cluster.path(&format!("made/broker-{id}/segment-00000000000000000001")));
-    let records = format!("{}\n", "x".repeat(1 << 19)).repeat(40);
-    assert_eq!(cluster.run_with_input(&["append"], records.as_bytes()).0, 0);
-    cluster.run_ok(&["trim", "--before", "40", "--yes"]);
-    wait_for("the trim", || first_segments[DAMAGED..].iter().all(|file| !file.exists()).then_some(()));
-
+    let mut cluster = lose_commits_and_trim();
     cluster.launch(HOLDER);
     cluster.wait_for_critical_finding(ALARM);
     cluster.wait_for_log(HOLDER, "which the snapshot of broker");
     wait_for_pause(&cluster);
-    assert!(first_segments[HOLDER].exists());
+    assert!(has_first_segment(&cluster, HOLDER));
+}
+
+#[test]
+fn repair_does_not_replace_lost_commits() {
+    let mut cluster = lose_commits_and_trim();
+    for file in fs::read_dir(cluster.path("made/broker-1")).unwrap().map(Result::unwrap) {
+        if file.file_name().to_str().unwrap().starts_with("checkpoint-") {
+            fs::remove_file(file.path()).unwrap();
+        }
+    }
+    cluster.launch(HOLDER);
+    cluster.wait_for_log(HOLDER, "this broker is quarantined");
+    assert!(has_first_segment(&cluster, HOLDER));
 }
 
 #[test]

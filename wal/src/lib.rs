@@ -86,7 +86,7 @@ pub use log::{
 pub use recovery::{
     RecoveredLog,
     detect_lost_segments::{has_log, mark_log_end_lost},
-    log_end::LogEnd,
+    log_end::{LogEnd, last_committed_write},
     open, open_trimmed, open_with_segment_table,
     restore_lost_segments::LogRestorer,
     snapshot_install,

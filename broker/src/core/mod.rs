@@ -110,7 +110,6 @@ pub use self::{
         log_pins::CHECKPOINTS_KEPT,
         outgoing_snapshots::SnapshotReport,
         state_pins::StatePins,
-        term_history::AppliedTerm,
         transfer_holds::{HOLD_LEASE_US, TransferId},
     },
     client_principals::{ClientId, RequestOrigin, StreamId},
@@ -381,14 +380,6 @@ impl BrokerCore {
     #[must_use]
     pub fn state(&self) -> &StateMachine {
         self.state.machine()
-    }
-
-    /// Returns the newest term with an applied write, for [`Snapshot::conflicts_with`].
-    ///
-    /// [`Snapshot::conflicts_with`]: applied_state::snapshot::Snapshot::conflicts_with
-    #[must_use]
-    pub fn last_applied_term(&self) -> Option<AppliedTerm> {
-        self.state.last_applied_term()
     }
 
     /// Returns the index of the last applied entry.

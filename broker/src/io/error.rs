@@ -11,7 +11,7 @@ use sequor_wal::{
 use thiserror::Error;
 
 use super::{IncarnationPinError, TlsError};
-use crate::core::{AppliedTerm, StateDecodeError, VoteRecovery};
+use crate::core::{StateDecodeError, VoteRecovery};
 
 /// The reason why a broker cannot serve from a data directory.
 #[derive(Debug, Error)]
@@ -151,8 +151,6 @@ pub enum ServeError {
     NeedsSnapshot {
         /// The leader.
         leader: BrokerId,
-        /// The last writes that this broker has applied, which the snapshot has to include.
-        applied: Option<AppliedTerm>,
     },
     /// The leader has shown that the log lacks entries which this broker had acknowledged.
     #[error("{reason}; its disk has lost synced data, or its data directory is an older copy")]

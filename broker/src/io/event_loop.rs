@@ -666,7 +666,7 @@ impl Drop for BrokerEventLoop<'_> {
 
 fn check_halted(broker: &Broker, core: &BrokerCore) -> Result<(), ServeError> {
     if let Some(HaltReason::NeedsSnapshot { leader }) = core.halt_reason() {
-        return Err(ServeError::NeedsSnapshot { leader: *leader, applied: core.last_applied_term() });
+        return Err(ServeError::NeedsSnapshot { leader: *leader });
     }
 
     if let Some(halt) = core.halt_reason() {

@@ -3,7 +3,7 @@
 use sequor_injected_bugs::inject_bug;
 
 use crate::{
-    Disk, DurableEnd, EntryId, Index, OpenError, RepairError, Term,
+    Disk, DurableEnd, Entry, EntryId, Index, OpenError, RepairError, Term,
     error::io_error,
     format::{
         checkpoint,
@@ -12,6 +12,7 @@ use crate::{
     },
     integrity::{
         repair::{DamagedSegment, infer_header},
+        salvage_entries::salvage_block,
         segment_ranges::SegmentRanges,
     },
     recovery::{
@@ -122,6 +123,46 @@ impl LogEnd {
     pub fn provably_includes(self, committed: EntryId) -> bool {
         committed.index <= self.commit_index || committed.term == self.term && committed.index <= self.index
     }
+}
+
+/// Returns the newest entry with data that the valid blocks of a closed log record as committed. Other blocks may be
+/// corrupt. Reads whole segments, from the newest back to the one with that entry.
+///
+/// # Errors
+/// Returns [`OpenError::Io`] if the directory cannot be listed, or a segment cannot be opened.
+pub fn last_committed_write(disk: &dyn Disk) -> Result<Option<Entry>, OpenError> {
+    let failed = |source| io_error("list", "the data directory", source);
+    let names = disk.list().map_err(failed)?;
+    let mut commit_index = 0;
+    for start in SegmentRanges::read(disk).map_err(failed)?.used_segments.iter().rev() {
+        let header = match infer_header(disk, &names, start.id) {
+            Ok(header) => header,
+            Err(RepairError::Read(error)) => return Err(error),
+            Err(_) => break,
+        };
+        let DamagedSegment { bytes, items, .. } = DamagedSegment::read(disk, &header)?;
+        for item in items.iter().rev() {
+            let ScanItem::Block(position, block) = item else { continue };
+            commit_index = commit_index.max(block.header.commit_index);
+            let rest = bytes.slice(*position as usize..);
+            let entries = salvage_block(&block.header, &rest).map(|it| it.entry);
+            let write = entries.filter(|entry| entry.index <= commit_index && !entry.data.is_empty()).last();
+            if write.is_some() {
+                return Ok(write);
+            }
+        }
+
+        // The commit index does not apply to earlier entries that this segment, or a missing one, may have replaced.
+        commit_index = match items.first() {
+            Some(ScanItem::Block(_, first))
+                if names.contains(&segment::file_name(start.id.saturating_sub(1))) =>
+            {
+                commit_index.min(first.header.prev_entry().index)
+            }
+            _ => 0,
+        };
+    }
+    Ok(None)
 }
 
 /// Returns whether segment `id` holds only zeros.

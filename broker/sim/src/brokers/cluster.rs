@@ -210,7 +210,6 @@ impl SimWorld {
                 return self.handle_data_loss_halt(broker);
             }
             Some(&HaltReason::NeedsSnapshot { leader }) => {
-                machine.last_applied_term = core.last_applied_term();
                 self.take_broker_down(broker, CrashKind::Kill, None);
                 self.schedule_after(0, SimEvent::SnapshotChunk { broker, source: leader.0, boot });
                 return Ok(());

@@ -4,9 +4,9 @@ use std::sync::Arc;
 
 use rand_chacha::{ChaCha8Rng, rand_core::Rng};
 use sequor_broker::core::{
-    AppliedTerm, BackupReadTask, BrokerCore, CHECKPOINTS_KEPT, CoreSettings, CoreStartupState, DiskReadTask,
-    RaftTiming, RetentionPolicy, SaveCheckpointError, VoteRecovery,
-    applied_state::snapshot::SnapshotReceiver, time::MonotonicTime,
+    BackupReadTask, BrokerCore, CHECKPOINTS_KEPT, CoreSettings, CoreStartupState, DiskReadTask, RaftTiming,
+    RetentionPolicy, SaveCheckpointError, VoteRecovery, applied_state::snapshot::SnapshotReceiver,
+    time::MonotonicTime,
 };
 use sequor_protocol::{BrokerId, ClusterId, Incarnation, Timeline};
 use sequor_state::cluster::initial_state::InitialClusterConfig;
@@ -152,8 +152,6 @@ pub(crate) struct SimMachine {
     pub(super) log_end_before_snapshot: Option<EntryId>,
     /// The disk has lost entries that the broker had acknowledged to a leader. The broker must detect that.
     pub(crate) has_lost_acked_entries: bool,
-    /// The last writes that the broker has applied before a snapshot transfer.
-    pub(crate) last_applied_term: Option<AppliedTerm>,
 }
 
 /// The reason why a broker fails to start.
@@ -232,7 +230,6 @@ impl SimMachine {
             snapshot_receiver: None,
             log_end_before_snapshot: None,
             has_lost_acked_entries: false,
-            last_applied_term: None,
         }
     }
 

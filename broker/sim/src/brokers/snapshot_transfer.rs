@@ -151,8 +151,9 @@ impl SimWorld {
         self.core(source).expect("the source is awake").handle_snapshot_request(now, BrokerId(broker), end);
         let snapshot =
             Snapshot::load_newest_without_entry(self.machine(source).disk(), missing).ok().flatten();
-        if let Some((snapshot, applied)) = snapshot.as_ref().zip(self.machine(broker).last_applied_term) {
-            assert!(!snapshot.conflicts_with(applied), "a snapshot would quarantine broker {broker}");
+        if let Some(snapshot) = &snapshot {
+            let lost = snapshot.find_lost_commit(self.machine(broker).disk())?;
+            assert_eq!(lost, None, "a snapshot would quarantine broker {broker}");
         }
         Ok(snapshot)
     }

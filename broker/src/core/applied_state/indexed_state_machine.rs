@@ -19,7 +19,6 @@ use super::{
     record_times::RecordTimes,
     sparse_index::{BYTES_PER_MARK, ByteCounter, LogIndexes, MS_PER_MARK, SparseIndex},
     state_pins::{ReaderPins, StatePins},
-    term_history::AppliedTerm,
     value_reader::LogValueReader,
 };
 use crate::core::{HaltReason, replica::Replica, work_budget::WorkBudget};
@@ -81,10 +80,6 @@ impl AppliedState {
     /// Returns the index of the last applied entry.
     pub(in crate::core) fn applied_index(&self) -> Index {
         self.applied_index
-    }
-
-    pub(in crate::core) fn last_applied_term(&self) -> Option<AppliedTerm> {
-        self.indexes.terms.newest()
     }
 
     pub(in crate::core) fn offset_index(&self) -> &SparseIndex {

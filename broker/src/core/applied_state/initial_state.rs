@@ -25,7 +25,7 @@ use sequor_state::{
 use sequor_wal::{Checkpoint, CheckpointError, Disk, EntryId, Index, IoPriority, Log, SegmentTable};
 use thiserror::Error;
 
-use super::{sparse_index::LogIndexes, state_pins::StatePins, term_history::AppliedTerm};
+use super::{sparse_index::LogIndexes, state_pins::StatePins};
 
 const SPARSE_INDEXES_SECTION: Section = Section::new(6, &[]);
 const LOG_START_SECTION: Section = Section::new(11, &[]);
@@ -92,7 +92,10 @@ impl CoreStartupState {
         (indexes.changes, indexes.min_record_index) =
             reader.take_optional(HISTORY_SECTION)?.unwrap_or_default();
         indexes.placements = reader.take_optional(PLACEMENTS_SECTION)?.unwrap_or_default();
-        indexes.terms = reader.take_optional(TERMS_SECTION)?.unwrap_or_default();
+        indexes.terms = match checkpoint.index {
+            0 => reader.take_optional(TERMS_SECTION)?.unwrap_or_default(),
+            _ => reader.take(TERMS_SECTION)?,
+        };
         let log_start_upper_bound = reader.take_optional(LOG_START_SECTION)?.unwrap_or(Index::MAX);
         reader.finish()?;
 
@@ -172,12 +175,6 @@ impl CoreStartupState {
     #[must_use]
     pub fn last_index(&self) -> Index {
         self.last_entry.index
-    }
-
-    /// Returns the newest term with a write that the state includes.
-    #[must_use]
-    pub fn last_applied_term(&self) -> Option<AppliedTerm> {
-        self.indexes.terms.newest()
     }
 
     /// Returns the table of segments that startup need not read, if the checkpoint has one.

@@ -21,19 +21,21 @@ use std::{io, sync::Arc};
 use bytes::Bytes;
 use sequor_protocol::Offset;
 use sequor_state::{
+    entry_effects::EntryEffectIter,
     feature_level::UnsupportedLevel,
     sections::{SectionError, SectionReader},
 };
 use sequor_wal::{
     BrokerIdentity, Checkpoint, Disk, EntryId, EntryLookupResult, Index, LogEnd, LogSettings, RepairPlan,
-    SegmentTable, SyncError, find_entry, mark_log_end_lost, raise_term, snapshot_install,
+    SegmentTable, SyncError, find_entry, last_committed_write, mark_log_end_lost, raise_term,
+    snapshot_install,
 };
 
 pub use super::snapshot_receiver::SnapshotReceiver;
 use super::{
     initial_state::TERMS_SECTION,
     snapshot_receiver::{disk_error, save_with_segment_table},
-    term_history::{AppliedTerm, TermHistory},
+    term_history::{TermHistory, TermSpan},
 };
 use crate::core::CoreStartupState;
 
@@ -119,15 +121,25 @@ impl Snapshot {
         }
     }
 
-    /// Returns whether the checkpoint proves that its cluster has lost entries which the receiver has applied. The
-    /// receiver must then keep its files. An invalid checkpoint proves nothing.
-    #[must_use]
-    pub fn conflicts_with(&self, applied: AppliedTerm) -> bool {
-        Checkpoint::decode(self.last_index, &self.checkpoint_data).is_ok_and(|checkpoint| {
-            SectionReader::new(checkpoint.sections.iter().map(|section| (section.id, section.content())))
-                .and_then(|mut reader| reader.take::<TermHistory>(TERMS_SECTION))
-                .is_ok_and(|history| history.conflicts_with(checkpoint.last_entry(), applied))
-        })
+    /// Returns the index of a write that the receiver's log or checkpoint has as committed, and that this snapshot
+    /// proves lost. The receiver must then keep its files. An invalid snapshot proves nothing. Blocks on disk I/O.
+    ///
+    /// # Errors
+    ///
+    /// Returns a [`SyncError`] if the directory cannot be listed, or a segment cannot be opened.
+    pub fn find_lost_commit(&self, disk: &dyn Disk) -> Result<Option<Index>, SyncError> {
+        let logged =
+            last_committed_write(disk).map_err(|error| disk_error("read", error))?.and_then(|entry| {
+                let earliest_wall_ms = EntryEffectIter::from_entry_data(entry.data).ok()?.header.wall_ms;
+                Some(TermSpan { term: entry.term, last_index: entry.index, earliest_wall_ms })
+            });
+        let own = logged.or_else(|| term_history_of(&Checkpoint::load_latest(disk).ok()??)?.newest());
+
+        let Ok(checkpoint) = Checkpoint::decode(self.last_index, &self.checkpoint_data) else {
+            return Ok(None);
+        };
+        let Some((own, history)) = own.zip(term_history_of(&checkpoint)) else { return Ok(None) };
+        Ok(history.conflicts_with(checkpoint.last_entry(), own).then_some(own.last_index))
     }
 
     /// Starts installing this snapshot on a broker that has no running core. Blocks on disk I/O.
@@ -260,6 +272,11 @@ pub fn acknowledged_log_end(disk: &dyn Disk, identity: &BrokerIdentity) -> Resul
         Some(end) => Ok(Some(end)),
         None => LogEnd::read(disk, incarnation(identity)).map_err(|error| disk_error("read", error)),
     }
+}
+
+fn term_history_of(checkpoint: &Checkpoint) -> Option<TermHistory> {
+    let sections = checkpoint.sections.iter().map(|section| (section.id, section.content()));
+    SectionReader::new(sections).ok()?.take(TERMS_SECTION).ok()
 }
 
 pub(super) fn incarnation(identity: &BrokerIdentity) -> [u8; 16] {

@@ -1,7 +1,7 @@
 //! The terms in which the applied entries were written. Unlike the log, this history is not trimmed.
 //!
 //! A leader that has trimmed its log cannot show a returning follower that their committed entries differ
-//! (`replica/lost_commits.rs`). The follower therefore looks for its last applied entry in the history of a snapshot,
+//! (`replica/lost_commits.rs`). The follower therefore looks for its last committed write in the history of a snapshot,
 //! before that snapshot replaces its files.
 
 use std::collections::VecDeque;
@@ -12,49 +12,50 @@ use serde::{Deserialize, Serialize};
 /// Number of terms that the history keeps. Each takes about 12 bytes in a checkpoint.
 const TERMS_MAX: usize = 4096;
 
-/// The applied entries of one term. Empty entries do not count, because their loss loses no write.
+/// Committed entries of one term. Empty entries do not count, because their loss loses no write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct AppliedTerm {
-    /// The Raft term.
-    pub term: Term,
-    /// The index of the last entry.
-    pub last_index: Index,
-    /// The wall-clock time of the first entry. It distinguishes two leaders of one term, which a lost vote allows.
-    first_wall_ms: u64,
+pub(super) struct TermSpan {
+    pub(super) term: Term,
+    pub(super) last_index: Index,
+    /// The lowest wall-clock time of the entries. It distinguishes two leaders of one term, which a lost vote allows.
+    pub(super) earliest_wall_ms: u64,
 }
 
 /// The newest terms, in ascending order.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(super) struct TermHistory {
-    terms: VecDeque<AppliedTerm>,
+    terms: VecDeque<TermSpan>,
 }
 
 impl TermHistory {
     /// Records an applied entry that is not empty.
     pub(super) fn record_entry(&mut self, index: Index, term: Term, wall_ms: u64) {
         match self.terms.back_mut() {
-            Some(newest) if newest.term == term => newest.last_index = index,
-            _ => self.terms.push_back(AppliedTerm { term, last_index: index, first_wall_ms: wall_ms }),
+            Some(newest) if newest.term == term => {
+                newest.last_index = index;
+                newest.earliest_wall_ms = newest.earliest_wall_ms.min(wall_ms);
+            }
+            _ => self.terms.push_back(TermSpan { term, last_index: index, earliest_wall_ms: wall_ms }),
         }
         if self.terms.len() > TERMS_MAX {
             self.terms.pop_front();
         }
     }
 
-    pub(super) fn newest(&self) -> Option<AppliedTerm> {
+    pub(super) fn newest(&self) -> Option<TermSpan> {
         self.terms.back().copied()
     }
 
     /// Returns whether this history, which ends with the entry `end`, lacks entries of `other` and can never get them.
-    pub(super) fn conflicts_with(&self, end: EntryId, other: AppliedTerm) -> bool {
+    pub(super) fn conflicts_with(&self, end: EntryId, other: TermSpan) -> bool {
         let has_passed = end.index >= other.last_index || end.term > other.term;
         let is_forgotten = self.terms.len() == TERMS_MAX && other.term < self.terms[0].term;
-        match self.terms.iter().find(|own| own.term == other.term) {
-            Some(own) => {
-                own.first_wall_ms != other.first_wall_ms || has_passed && own.last_index < other.last_index
-            }
-            None => has_passed && !is_forgotten,
-        }
+        let includes = |own: &TermSpan| {
+            own.term == other.term
+                && own.last_index >= other.last_index
+                && own.earliest_wall_ms <= other.earliest_wall_ms
+        };
+        has_passed && !is_forgotten && !self.terms.iter().any(includes)
     }
 }
 
@@ -62,7 +63,7 @@ impl TermHistory {
 mod tests {
     use super::*;
 
-    /// Returns whether a log with these terms conflicts with entry 3 of term 2, which began at the time 0.
+    /// Returns whether a log with these terms conflicts with entry 3 of term 2, written at the time 0.
     fn conflicts(terms: impl IntoIterator<Item = Term>, wall_ms: u64) -> bool {
         let mut history = TermHistory::default();
         let mut end = EntryId { index: 0, term: 0, chained_crc: 0 };
@@ -70,7 +71,7 @@ mod tests {
             end = EntryId { index: end.index + 1, term, ..end };
             history.record_entry(end.index, term, wall_ms);
         }
-        history.conflicts_with(end, AppliedTerm { term: 2, last_index: 3, first_wall_ms: 0 })
+        history.conflicts_with(end, TermSpan { term: 2, last_index: 3, earliest_wall_ms: 0 })
     }
 
     #[test]

@@ -10,7 +10,7 @@
 //! | The leader has such an entry, has not committed it, and stays the leader for [`SUSPICION_US`] | the follower |
 //! | An entry has the same term as the leader's, but another chained checksum | the follower |
 //! | The follower has applied more entries than the leader has, who has committed in its term | the leader |
-//! | A snapshot lacks an entry that is applied here (`applied_state/term_history.rs`) | its receiver |
+//! | A snapshot lacks an entry that is committed here (`applied_state/term_history.rs`) | its receiver |
 //!
 //! The second row waits because a deposed leader may lack an entry that a later one has committed (figure 8 of the
 //! paper). A snapshot tells this broker of such a commit without raising its term. The third row needs no

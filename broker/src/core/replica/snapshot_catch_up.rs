@@ -72,16 +72,11 @@ impl Replica {
             .log()
             .total_segment_bytes()
             .saturating_sub(settings.spare_segment_count as u64 * settings.segment_bytes);
-        if (1..=room_bytes).contains(&message.reject_hint) { self.halt_for_snapshot(leader) } else { Ok(()) }
-    }
-
-    /// Halts the broker once it has replayed its log, because the snapshot is compared with the last applied entry
-    /// (`core/applied_state/term_history.rs`). The leader repeats its messages until then.
-    fn halt_for_snapshot(&self, leader: BrokerId) -> Result<(), HaltReason> {
-        if self.node.applied_index() < self.commit_at_startup {
-            return Ok(());
+        if (1..=room_bytes).contains(&message.reject_hint) {
+            Err(HaltReason::NeedsSnapshot { leader })
+        } else {
+            Ok(())
         }
-        Err(HaltReason::NeedsSnapshot { leader })
     }
 
     /// Handles the leader's notice that this broker needs a snapshot. If this broker already has all entries before the
@@ -97,7 +92,7 @@ impl Replica {
         }
         let committed = self.node.commit_index();
         if committed + 1 < message.index {
-            return self.halt_for_snapshot(leader);
+            return Err(HaltReason::NeedsSnapshot { leader });
         }
 
         let index = committed.min(self.log().durable_index());

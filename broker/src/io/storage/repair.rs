@@ -47,7 +47,7 @@ use super::{
 };
 use crate::{
     config::Config,
-    core::{AppliedTerm, CoreStartupState, DataLossEstimate, HaltReason, VoteRecovery},
+    core::{CoreStartupState, DataLossEstimate, HaltReason, VoteRecovery},
     io::{
         DataDirError, ServeError,
         error_chain::format_error_chain,
@@ -74,8 +74,8 @@ pub(in crate::io) enum RepairableFault {
     /// The vote is lost.
     Vote(CorruptionDetails, Box<VoteRecovery>),
     /// Nothing is corrupt, but the given leader has trimmed the entries that this broker needs next, so it needs a
-    /// snapshot that includes the given term.
-    Behind(BrokerId, Option<AppliedTerm>),
+    /// snapshot.
+    Behind(BrokerId),
     /// The broker has discarded its log, and the transfer of the snapshot was interrupted.
     Discarded,
 }
@@ -94,7 +94,7 @@ pub(in crate::io) enum FaultDetection {
 impl RepairableFault {
     /// Returns whether the fault can recur after a successful repair.
     pub(in crate::io) fn may_recur(&self) -> bool {
-        matches!(self, Self::Behind(..))
+        matches!(self, Self::Behind(_))
     }
 }
 
@@ -108,7 +108,10 @@ pub(in crate::io) enum RepairFailure {
     )]
     NoPeers,
     /// A repair could replace entries that the cluster has lost.
-    #[error("this broker is quarantined, and keeps its files: see docs/operations.md#lost-commits")]
+    #[error(
+        "this broker is quarantined, and keeps its files, because they have committed writes that the cluster has \
+         lost. Do not replace it: see docs/operations.md#lost-commits"
+    )]
     Quarantined,
     /// A peer reported that this broker is no longer a member.
     #[error("{}", HaltReason::Removed)]
@@ -154,7 +157,7 @@ impl ServeError {
         match self {
             Self::Corrupt(corruptions) => Some(RepairableFault::Log(corruptions.clone())),
             Self::LostEntries { reason } => Some(RepairableFault::LostTail(reason.clone())),
-            Self::NeedsSnapshot { leader, applied } => Some(RepairableFault::Behind(*leader, *applied)),
+            Self::NeedsSnapshot { leader } => Some(RepairableFault::Behind(*leader)),
             Self::Data { source, .. } => match source {
                 DataDirError::Log(OpenError::Corrupt(corruption)) => {
                     Some(RepairableFault::Log(vec![corruption.clone()]))
@@ -212,12 +215,7 @@ pub(in crate::io) async fn repair(
 
     let settings = startup::log_settings(config, &*disk);
     let local_log = LocalLog { disk, identity, settings };
-    let last_applied_term = match fault {
-        RepairableFault::Behind(_, applied) => *applied,
-        _ => start.as_ref().and_then(CoreStartupState::last_applied_term),
-    };
     let repairer = Repairer {
-        last_applied_term,
         broker: Rc::clone(&recovering),
         local_log,
         checkpoint: start.into(),
@@ -273,8 +271,6 @@ pub(super) struct Repairer {
     pub(super) local_log: LocalLog,
     /// The newest readable checkpoint.
     pub(super) checkpoint: RefCell<Option<CoreStartupState>>,
-    /// The last writes that this broker is known to have applied.
-    pub(super) last_applied_term: Option<AppliedTerm>,
     /// All peers that this broker has ever connected to.
     pub(super) known_peers: Vec<BrokerId>,
     /// Whether a peer has already sent a checkpoint during this repair.
@@ -330,7 +326,7 @@ impl Repairer {
             RepairableFault::Discarded => {
                 self.resume_snapshot_transfer(&mut retries("fetching a snapshot")).await
             }
-            RepairableFault::Behind(leader, _) => {
+            RepairableFault::Behind(leader) => {
                 let mut retries = retries("fetching a snapshot from the leader");
                 match self.fetch_leader_snapshot(*leader, &mut retries).await {
                     // The log is intact, so the broker can start, and report its quarantine to the leader.

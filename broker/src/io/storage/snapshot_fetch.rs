@@ -18,7 +18,7 @@ use super::{
 };
 use crate::{
     core::{
-        AppliedTerm, SnapshotReport,
+        SnapshotReport,
         applied_state::snapshot::{Snapshot, SnapshotInstallStep, SnapshotReceiver, acknowledged_log_end},
     },
     io::limits::{LEADER_RESPONSE_TIMEOUT, SNAPSHOT_DISK_FULL_BACKOFF, SNAPSHOT_RESUME_TIMEOUT},
@@ -201,8 +201,7 @@ impl Repairer {
         let snapshot = response.and_then(|snapshot| snapshot.ok_or(FetchFailure::NoCheckpoint));
         if let Ok(fetched) = snapshot.as_ref().cloned() {
             let index = fetched.last_index;
-            let applied = self.last_applied_term;
-            self.run_disk_task(move |local| check_snapshot(&fetched, peer, applied, &*local.disk)).await?;
+            self.run_disk_task(move |local| check_snapshot(&fetched, peer, &*local.disk)).await?;
             self.has_fetched_checkpoint.set(true);
             tracing::info!(target: LOG_TARGET, index, from = %peer, "fetched a checkpoint from another broker");
         }
@@ -361,19 +360,13 @@ fn next_index(step: &SnapshotInstallStep) -> Option<Index> {
     }
 }
 
-/// Checks that this version can read the snapshot of `peer`. Quarantines this broker if it lacks the `applied` writes.
-fn check_snapshot(
-    snapshot: &Snapshot,
-    peer: BrokerId,
-    applied: Option<AppliedTerm>,
-    disk: &dyn Disk,
-) -> Result<(), RepairFailure> {
+/// Checks that this version can read the snapshot of `peer`. Quarantines this broker if it proves lost commits.
+fn check_snapshot(snapshot: &Snapshot, peer: BrokerId, disk: &dyn Disk) -> Result<(), RepairFailure> {
     snapshot.check_feature_level()?;
-    let Some(lost) = applied.filter(|applied| snapshot.conflicts_with(*applied)) else { return Ok(()) };
+    let Some(index) = snapshot.find_lost_commit(disk)? else { return Ok(()) };
     let reason = format!(
-        "the cluster has lost committed entries: this broker has committed entry {} of term {}, which the snapshot of \
-         broker {peer} does not have",
-        lost.last_index, lost.term
+        "the cluster has lost committed entries: this broker has committed entry {index}, which the snapshot of \
+         broker {peer} does not have"
     );
     Marker::Quarantine.write(disk, &reason).map_err(|error| SyncError {
         operation: "write",
