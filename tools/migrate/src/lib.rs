@@ -10,16 +10,16 @@
 //! | `reconcile_with_database.rs` | reconciles the cluster's record of a database with its history table |
 //! | `lock_wait.rs` | waits for the migration lock, and reports long waits |
 //! | `options.rs` | the flags that the commands share |
-//! | `new_script.rs`, `publish_scripts.rs`, `up.rs`, `down.rs`, `mark_applied.rs`, `status.rs` | the commands |
+//! | `new_script.rs`, `publish_scripts.rs`, `up.rs`, `down.rs`, `adopt/`, `resolve.rs`, `status.rs` | the commands |
 //!
 //! The cluster stores the scripts, their order (`sequor_migrate_state::Migrator`) and the lock. A connection pooler
 //! therefore cannot break the lock, and a runner that crashes leaves nothing to clean up. The database records each
 //! applied script, in the transaction that applies it.
 
+mod adopt;
 mod database;
 mod down;
 mod lock_wait;
-mod mark_applied;
 mod migration_files;
 mod new_script;
 mod options;
@@ -27,6 +27,7 @@ mod placeholders;
 mod preflight;
 mod publish_scripts;
 mod reconcile_with_database;
+mod resolve;
 mod sql_splitter;
 mod status;
 mod target_database;
@@ -73,9 +74,9 @@ enum Command {
     /// Show which scripts are applied to each database, and the current runner.
     Status(status::StatusArgs),
     /// Import the history of another migration tool, so that its applied scripts do not run again.
-    Adopt(mark_applied::AdoptArgs),
+    Adopt(adopt::AdoptArgs),
     /// Record the outcome of an interrupted statement that cannot be checked automatically.
-    Resolve(mark_applied::ResolveArgs),
+    Resolve(resolve::ResolveArgs),
     /// Print the history of a script.
     Why(status::WhyArgs),
 }
@@ -100,10 +101,9 @@ async fn run(command: Command, global: &GlobalArgs) -> Result<(), CliError> {
             with_client(global, async |client| down::unregister_databases(args, client).await).await
         }
         Command::Status(args) => status::run(args, global).await,
-        Command::Adopt(args) => mark_applied::run(args, global).await,
+        Command::Adopt(args) => adopt::run(args, global).await,
         Command::Resolve(args) => {
-            with_client(global, async |client| mark_applied::resolve_in_doubt_statement(args, client).await)
-                .await
+            with_client(global, async |client| resolve::resolve_in_doubt_statement(args, client).await).await
         }
         Command::Why(args) => status::run_why_command(args, global).await,
     }

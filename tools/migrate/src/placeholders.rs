@@ -56,7 +56,7 @@ impl Placeholders {
     }
 
     /// Substitutes textually, also in strings and comments. A value is not scanned for further placeholders.
-    fn substitute<'a>(&self, script_name: &str, sql: &'a str) -> Result<Cow<'a, str>, SqlError> {
+    pub(crate) fn substitute<'a>(&self, script_name: &str, sql: &'a str) -> Result<Cow<'a, str>, SqlError> {
         if !is_flyway_name(script_name) || ScriptDirectives::parse(sql).no_placeholders {
             return Ok(sql.into());
         }

@@ -1,13 +1,16 @@
 //! The checks that precede the first script of `migrate up`, also in a dry run. They only read the database.
 
-use sequor_cli_common::exit_codes::{CliError, CliExitCode, ErrorContext as _};
+use sequor_cli_common::exit_codes::{CliError, CliExitCode};
 use sequor_migrate_state::MigrationScript;
 
 use crate::{
     migration_files::{MigrationDirectory, resembles_down_marker, resembles_up_marker},
     placeholders::Placeholders,
     sql_splitter::{Dialect, SqlError, line_number_at, statement_spans},
-    target_database::TargetDatabase,
+    target_database::{
+        TargetDatabase,
+        foreign_history::{ForeignHistory, is_created_by},
+    },
 };
 
 /// The options that relax the checks.
@@ -16,6 +19,9 @@ pub(crate) struct PreflightArgs {
     /// Run the first scripts although the database already has tables, and no migration history.
     #[arg(long)]
     allow_non_empty: bool,
+    /// Ignore a table that looks like a migration history, but is not one of these scripts. Can be repeated.
+    #[arg(long, value_name = "NAME")]
+    ignore_table: Vec<String>,
     /// Skip the checks against applying a script twice: ignore existing tables and another tool's history, and treat a
     /// script as new even if it has the text or the number of a published script whose file is missing.
     #[arg(long)]
@@ -23,37 +29,33 @@ pub(crate) struct PreflightArgs {
 }
 
 impl PreflightArgs {
-    /// Checks that no other tool, and no other migration set, has applied one of the `pending` scripts.
+    /// Checks that no other tool has run since the adoption, or has applied one of the `pending` scripts. Returns the
+    /// remaining histories, which were neither adopted nor ignored.
     ///
     /// # Errors
-    /// Fails if another history lists one of them, or cannot be read.
+    /// Fails if an adopted history has changed, or another one lists a pending script.
     pub(crate) async fn check_foreign_histories(
         &self,
         target: &mut TargetDatabase,
         pending: &[&MigrationScript],
-    ) -> Result<(), CliError> {
+    ) -> Result<Vec<ForeignHistory>, CliError> {
         if self.ignore_history {
-            return Ok(());
+            return Ok(Vec::new());
         }
 
-        let histories = target.read_foreign_histories().await.context(|| {
-            format!(
-                "cannot read another tool's history in {}; --ignore-history skips it",
-                target.display_name
-            )
-        })?;
-        for history in histories {
-            let Some(script) = pending.iter().find(|script| history.lists_script(script)) else { continue };
-            let option =
-                if history.has_default_name { String::new() } else { format!(" --table {}", history.table) };
-            return Err(CliExitCode::Precondition.with_message(format!(
-                "{} has a migration history from {}, which covers {}. If that script is applied, import the \
-                 history with `sequor migrate adopt DIR{option}`, or it would run again. If it was reverted or added \
-                 since, or if the history belongs to other migrations, pass --ignore-history",
-                target.display_name, history.tool_name, script.name
-            )));
+        let mut histories = target.read_foreign_histories(&[]).await?;
+        histories.retain(|history| {
+            !history.is_among(&self.ignore_table) && !history.is_unchanged_since_adoption()
+        });
+        for history in &histories {
+            if history.adoption.is_some() {
+                return Err(foreign_history_error(target, history, "has changed since the adoption"));
+            }
+            if let Some(script) = pending.iter().find(|script| history.covers(script)) {
+                return Err(foreign_history_error(target, history, &format!("covers {}", script.name)));
+            }
         }
-        Ok(())
+        Ok(histories)
     }
 
     /// Checks that the database is empty, or that this tool has migrated it.
@@ -73,6 +75,33 @@ impl PreflightArgs {
             target.display_name
         )))
     }
+}
+
+/// Checks that each of the `histories` is empty, of another migration set, or a table that the `scripts` create.
+///
+/// # Errors
+/// Fails if a history may list a script in a way that sequor does not recognize.
+pub(crate) fn check_no_unexplained_history(
+    target: &TargetDatabase,
+    histories: &[ForeignHistory],
+    scripts: &[&MigrationScript],
+) -> Result<(), CliError> {
+    let unexplained = histories.iter().find(|history| {
+        !history.is_empty && !history.is_other_set() && !is_created_by(&history.table, scripts)
+    });
+    unexplained.map_or(Ok(()), |history| Err(foreign_history_error(target, history, "was not adopted")))
+}
+
+fn foreign_history_error(target: &TargetDatabase, history: &ForeignHistory, problem: &str) -> CliError {
+    let table = &history.table;
+    let table_option = if history.is_default_source() { String::new() } else { format!(" --table {table}") };
+    let up_to_option = if history.format.is_some() { "" } else { " --up-to SCRIPT" };
+    CliExitCode::Precondition.with_message(format!(
+        "{} has a migration {history}, which {problem}, so a script might run twice. Stop that tool, and run `sequor \
+         migrate adopt DIR{table_option}{up_to_option}`. If it is not a history of these scripts, pass --ignore-table \
+         {table}",
+        target.display_name
+    ))
 }
 
 /// Checks that the runner can run `script`, without executing it. Syntax errors are left to the database.

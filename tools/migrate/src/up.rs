@@ -31,7 +31,7 @@ use crate::{
     lock_wait::{POLL_INTERVAL, acquire_runner, is_outage},
     migration_files::{MigrationDirectory, ScriptDirectives},
     options::{MigrationSetArgs, TargetArgs, parse_script_name},
-    preflight::{PreflightArgs, validate_script},
+    preflight::{PreflightArgs, check_no_unexplained_history, validate_script},
     publish_scripts::{PublishError, ScriptDiff, has_different_down_script, match_published_migrations},
     reconcile_with_database::DatabaseState,
     target_database::{ApplyScriptError, TargetDatabase},
@@ -202,8 +202,9 @@ impl<'a> UpCommand<'a> {
             state => state.is_none_or(|state| !state.is_done),
         });
 
+        let histories = self.args.preflight.check_foreign_histories(target, &pending).await?;
         if !pending.is_empty() {
-            self.args.preflight.check_foreign_histories(target, &pending).await?;
+            check_no_unexplained_history(target, &histories, scripts)?;
         }
         if states.is_empty() {
             self.args.preflight.check_empty_or_migrated(target).await?;
@@ -292,6 +293,7 @@ impl<'a> UpCommand<'a> {
                 return Ok(false);
             };
 
+            self.args.preflight.check_foreign_histories(&mut target, &[]).await?;
             let ranks = self.migrator.started_script_ranks(Some(&identity)).await?;
             let db_state = DatabaseState {
                 identity,

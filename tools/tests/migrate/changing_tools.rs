@@ -16,15 +16,12 @@ fn script_that_the_other_tool_applies_after_the_adoption_does_not_run_again() {
 
     for database in env.database_names() {
         let mut adopt = env.migrate_command("adopt", &database);
-        expect_rejection(adopt.arg(env.dir.path()), "only in shop_versions: select the table with --table");
+        expect_rejection(adopt.arg(env.dir.path()), "pass --table shop_versions");
         run_and_assert_success(adopt.args(["--table", "shop_versions"]));
 
         env.query(&database, &format!("{} UPDATE shop_versions SET version = 2;", SECOND.1));
-        expect_rejection(
-            env.up_command(&database).arg("--dry-run"),
-            "golang-migrate, which covers 0002_more",
-        );
-        expect_rejection(&mut env.up_command(&database), "adopt DIR --table shop_versions");
+        expect_rejection(env.up_command(&database).arg("--dry-run"), "which has changed since the adoption");
+        expect_rejection(&mut env.up_command(&database), "run `sequor migrate adopt DIR`");
 
         run_and_assert_success(&mut adopt);
         assert_eq!(run_and_assert_success(&mut env.up_command(&database)), "nothing to do\n");
@@ -45,7 +42,7 @@ fn other_history_is_read_before_each_script_and_a_script_can_drop_it() {
     env.databases.execute_in_all("CREATE TABLE gorp_migrations (id text, applied_at date);");
 
     for database in env.database_names() {
-        expect_rejection(&mut env.up_command(&database), "sql-migrate, which covers 2_b");
+        expect_rejection(&mut env.up_command(&database), "sql-migrate in gorp_migrations, which covers 2_b");
         run_and_assert_success(env.migrate_command("adopt", &database).arg(env.dir.path()));
         run_and_assert_success(&mut env.up_command(&database));
         assert_eq!(env.query(&database, NOTES), "first");
@@ -147,7 +144,10 @@ fn history_in_a_schema_of_its_own_is_found() {
         "postgres",
         "CREATE SCHEMA meta; CREATE TABLE meta.versions AS SELECT 1 AS version, false AS dirty;",
     );
-    expect_rejection(&mut env.up_command("postgres"), "golang-migrate, which covers 0001_notes");
+    expect_rejection(
+        &mut env.up_command("postgres"),
+        "golang-migrate in meta.versions, which covers 0001_notes",
+    );
     run_and_assert_success(
         env.migrate_command("adopt", "postgres").arg(env.dir.path()).args(["--table", "meta.versions"]),
     );

@@ -2,6 +2,7 @@
 //!
 //! `SEQUOR_TEST_ROUNDS=100` repeats the timing-dependent tests.
 
+mod adoption;
 mod blocking_commands;
 mod changing_tools;
 mod copied_and_aliased_databases;
@@ -766,7 +767,10 @@ fn history_of_another_tool_is_adopted() {
         let output_text = expect_rejection(&mut env.up_command(&database), "golang-migrate");
         assert!(output_text.contains("adopt"), "{output_text}");
         let output_text = run_and_assert_success(env.migrate_command("adopt", &database).arg(env.dir.path()));
-        assert!(output_text.starts_with("0001_notes") && output_text.lines().count() == 1, "{output_text}");
+        assert!(
+            output_text.starts_with("0001_notes") && output_text.ends_with("would be run\n"),
+            "{output_text}"
+        );
         let output_text = run_and_assert_success(&mut env.up_command(&database));
         assert!(output_text.starts_with("0002_more"), "{output_text}");
     }

@@ -26,7 +26,7 @@ const ADVICE_BY_PREFIX: &[(&str, &str)] = &[
     ("atlas:txtar", "keep only the SQL of migration.sql, and rewrite each check as a statement that fails"),
     (
         "atlas:checkpoint",
-        "remove this file, or remove this line and the scripts that the checkpoint replaces",
+        "list this file in sequor.ignore, or remove this line and the scripts that the checkpoint replaces",
     ),
     ("atlas:delimiter", "remove this line, and end each statement with a semicolon"),
     ("atlas:", "only `txmode none`, `txmode file`, `nolint` and `sum ignore` are supported: use plain SQL"),

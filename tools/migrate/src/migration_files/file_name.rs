@@ -3,7 +3,7 @@
 //! | tools | names |
 //! |---|---|
 //! | golang-migrate, sqlx | `0001_name.up.sql`, `0001_name.down.sql` |
-//! | Flyway, refinery | `V1.2__name.sql`, `U1.2__name.sql`, `R__name.sql` |
+//! | Flyway | `V1.2__name.sql`, `U1.2__name.sql`, `R__name.sql` |
 //! | Diesel | `2026-01-31-120000_name/up.sql`, `2026-01-31-120000_name/down.sql` |
 //! | Prisma | `20260131120000_name/migration.sql` |
 //! | yoyo | `0001_name.sql`, `0001_name.rollback.sql` |
@@ -19,11 +19,9 @@ const NO_NUMBER: &str = "a migration's file name must start with a number, such 
 const CALLBACK: &str = "callbacks are not supported: move the statements into a repeatable script, such as \
      R__grants.sql, or run them separately";
 const BASELINE: &str = "baseline scripts are not supported. If the scripts that it replaces are in this directory, \
-     remove it. Otherwise change its prefix to V";
+     list it in sequor.ignore. Otherwise change its prefix to V";
 const NOT_SQL: &str = "this looks like a migration, but only .sql files can run. Rewrite it in SQL or, if no \
-     database needs it, move it out of this directory";
-const CHANGELOG: &str = "Liquibase's changelogs are not supported: give each changeset a numbered .sql file, and \
-     remove the changelog";
+     database needs it, list it in sequor.ignore";
 const UNKNOWN_DOWN_SUFFIX: &str = "this looks like a down script, but would run as an up script: name it \
      NAME.down.sql, beside NAME.sql or NAME.up.sql";
 
@@ -50,7 +48,7 @@ impl FileName {
     /// Returns the reason if another tool would run the file, but this one cannot.
     pub(super) fn parse(file: &str) -> Result<Option<Self>, &'static str> {
         let (stem, extension) = file.rsplit_once('.').unwrap_or((file, ""));
-        if extension.ends_with('~') || matches!(extension, "bak" | "orig" | "md" | "pyc") {
+        if is_backup_or_documentation(file) {
             return Ok(None);
         }
         if is_callback(stem) {
@@ -82,6 +80,12 @@ impl FileName {
     }
 }
 
+/// Returns whether no tool reads this file.
+pub(super) fn is_backup_or_documentation(file: &str) -> bool {
+    file.starts_with("README")
+        || ["~", ".bak", ".orig", ".md", ".pyc"].iter().any(|suffix| file.ends_with(suffix))
+}
+
 /// Returns whether a file is a callback of Flyway, such as `afterMigrate`, or a hook of yoyo.
 fn is_callback(stem: &str) -> bool {
     let event = stem.strip_prefix("before").or(stem.strip_prefix("after"));
@@ -91,9 +95,6 @@ fn is_callback(stem: &str) -> bool {
 /// Checks that a file without the extension `.sql` is no migration in another language.
 fn check_other_file(stem: &str, extension: &str) -> Result<(), &'static str> {
     let is_migration = match (stem.rsplit_once('.').map(|(_, suffix)| suffix), extension) {
-        (_, "xml" | "yaml" | "yml" | "json") if stem.to_ascii_lowercase().contains("changelog") => {
-            return Err(CHANGELOG);
-        }
         // golang-migrate accepts any extension after the direction.
         (Some("up" | "down"), _) => true,
         (Some("sql"), "conf") | (_, "json" | "csv" | "txt") => false,
@@ -125,14 +126,17 @@ pub(crate) fn script_version(script: &str) -> Option<Vec<u64>> {
     let is_date = starts_with_date(script);
     let number = script.chars().take_while(|letter| letter.is_ascii_digit() || is_date && *letter == '-');
     let digits: String = number.filter(char::is_ascii_digit).collect();
-    // A counter can follow the 14 digits of the date and time.
-    let (first, counter) = digits.split_at(if is_date { digits.len().min(14) } else { digits.len() });
+    // A date and time has 14 digits. The time can be missing, and a counter can follow.
+    let length = if is_date { 14 } else { digits.len() };
+    let digits = format!("{digits:0<length$}");
+    let (first, counter) = digits.split_at(length);
     Some([Some(first.parse().ok()?), counter.parse().ok()].into_iter().flatten().collect())
 }
 
 /// Returns whether a script's name starts with a date, as in `2026-01-31-120000_name`.
 pub(crate) fn starts_with_date(script: &str) -> bool {
-    script.split('-').map(str::len).take(3).eq([4, 2, 2])
+    let fields = script.split('_').next().unwrap_or_default().split('-').take(3);
+    fields.filter(|field| field.parse::<u16>().is_ok()).map(str::len).eq([4, 2, 2])
 }
 
 /// Parses a version number in the formats of other tools: 7, 0007 or 1.2.

@@ -6,6 +6,7 @@
 mod directives;
 mod file_name;
 mod order;
+mod other_files;
 mod script_file;
 
 use std::{
@@ -25,12 +26,14 @@ pub(crate) use self::{
         is_flyway_name, normalize_name, normalize_version, parse_version, script_version, starts_with_date,
     },
     order::write_order_file,
+    other_files::mentions_script,
     script_file::ScriptFile,
 };
 
 /// The scripts of a directory.
 #[derive(Debug)]
 pub(crate) struct MigrationDirectory {
+    pub(crate) root: PathBuf,
     /// The scripts, in order.
     pub(crate) scripts: Vec<MigrationScript>,
     /// The file of each up script, by the script's name.
@@ -50,7 +53,11 @@ impl MigrationDirectory {
         }
 
         let paths = files.iter().map(|file| (file.script.name.clone(), file.path.clone())).collect();
-        Ok(Self { scripts: files.into_iter().map(|file| file.script).collect(), paths })
+        Ok(Self {
+            root: directory.to_owned(),
+            scripts: files.into_iter().map(|file| file.script).collect(),
+            paths,
+        })
     }
 }
 
@@ -73,7 +80,9 @@ pub(crate) fn read_script_files(directory: &Path) -> Result<Vec<ScriptFile>, Cli
 
     for down in downs {
         let Some(up) = ups.get_mut(&down.script.name).filter(|up| !up.script.is_repeatable()) else {
-            return Err(file_error(&down.path, "this is a down script without a matching up script"));
+            let reason = "this is a down script without a matching up script. If it applies a change, as U1__name.sql \
+                          does in refinery, rename it: V1__name.sql";
+            return Err(file_error(&down.path, reason));
         };
         if up.script.down.replace(down.script.up).is_some() {
             return Err(file_error(&down.path, "this migration has two down scripts: remove one"));
@@ -91,14 +100,17 @@ fn list_script_files(directory: &Path) -> Result<Vec<(FileName, PathBuf)>, CliEr
     let name_of = |path: &Path| normalize_name(&path.file_name().unwrap_or_default().to_string_lossy());
     // Kubernetes mounts the files of a ConfigMap as links into a hidden directory.
     let is_hidden = |path: &Path| path != directory && name_of(path).starts_with('.');
+    let ignored = other_files::read_ignored_paths(directory)?;
+    let is_skipped = |path: &Path| is_hidden(path) || ignored.iter().any(|ignored| ignored == path);
 
     let mut scripts = Vec::new();
+    let mut others = Vec::new();
     let entries = WalkDir::new(directory).min_depth(1).follow_links(true).sort_by_file_name();
-    for entry in entries.into_iter().filter_entry(|entry| !is_hidden(entry.path())) {
+    for entry in entries.into_iter().filter_entry(|entry| !is_skipped(entry.path())) {
         let entry = match entry {
             Ok(entry) if entry.file_type().is_dir() => continue,
             // The lock file of an editor can be a dangling link.
-            Err(error) if error.path().is_some_and(is_hidden) => continue,
+            Err(error) if error.path().is_some_and(is_skipped) => continue,
             entry => entry.map_err(|error| io_error("read", directory)(error.into()))?,
         };
 
@@ -114,13 +126,21 @@ fn list_script_files(directory: &Path) -> Result<Vec<(FileName, PathBuf)>, CliEr
             _ if FileName::parse(&file) == Ok(None) => Ok(None),
             _ => Err(
                 "in a subdirectory, only up.sql, down.sql and migration.sql are read. Move this script to the \
-                      top level, or out of the directory if it must not run",
+                      top level, or list it in sequor.ignore if it must not run",
             ),
         };
-        if let Some(name) = parsed.map_err(|reason| file_error(path, reason))? {
-            scripts.push((name, entry.into_path()));
+        match parsed.map_err(|reason| file_error(path, reason))? {
+            Some(name) => scripts.push((name, entry.into_path())),
+            None => others.push(entry.into_path()),
         }
     }
+
+    let ups = scripts.iter().map(|(name, _)| name).filter(|name| name.direction != Some(Direction::Down));
+    other_files::check_no_manifest(
+        directory,
+        &others,
+        &ups.map(|name| &*name.script_name).collect::<Vec<_>>(),
+    )?;
     Ok(scripts)
 }
 

@@ -2,7 +2,7 @@
 
 use sequor_migrate_state::MigrationScript;
 
-use super::{ApplyScriptError, REVERT_PREFIX, ScriptState, TargetDatabase};
+use super::{ApplyScriptError, REVERT_PREFIX, ScriptState, TargetDatabase, foreign_history::Adoption};
 use crate::{
     database::DatabaseConnection,
     placeholders::Placeholders,
@@ -176,20 +176,28 @@ impl TargetDatabase {
         Ok(resolution)
     }
 
-    /// Records that a script was already applied by other means.
+    /// Records, in one transaction, that scripts were applied by other means, and which tables are accounted for.
     ///
     /// # Errors
     /// Returns [`ApplyScriptError`] if the write fails, or if this runner was superseded.
     pub(crate) async fn mark_applied(
         &mut self,
-        script: &MigrationScript,
+        scripts: &[&MigrationScript],
+        adoptions: &[(String, Adoption)],
         placeholders: &Placeholders,
     ) -> Result<(), ApplyScriptError> {
-        // Another tool may have applied a script that this runner would reject.
-        let parts =
-            placeholders.substitute_and_split(&script.name, &script.up, self.dialect()).unwrap_or_default();
-        let plan = ScriptPlan { script: &script.name, up_script_digest: placeholders.digest(script), parts };
-        self.run_fenced("", &self.record_progress_sql(&plan, plan.parts.len(), None)).await
+        let mut statements: Vec<_> =
+            adoptions.iter().map(|(table, adoption)| self.record_adoption_sql(table, adoption)).collect();
+        for script in scripts {
+            // Another tool may have applied a script that this runner would reject.
+            let parts = placeholders
+                .substitute_and_split(&script.name, &script.up, self.dialect())
+                .unwrap_or_default();
+            let plan =
+                ScriptPlan { script: &script.name, up_script_digest: placeholders.digest(script), parts };
+            statements.push(self.record_progress_sql(&plan, plan.parts.len(), None));
+        }
+        self.run_fenced("", &statements.join("; ")).await
     }
 
     /// Records an operator's resolution of an in-doubt standalone statement.

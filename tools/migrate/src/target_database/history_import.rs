@@ -1,74 +1,30 @@
-//! Reads the migration histories of other tools, and of other migration sets of this tool. `migrate adopt` imports
-//! them, and `migrate up` runs no script that they list.
+//! Finds and reads the histories of other tools and of other migration sets, and records their adoption.
+//!
+//! An adoption is a row of sequor's history table with an empty `script`. Its `name` is that of the migration set and
+//! of the adopted table, `evidence` is the last adopted script, and `alone` is 1 if the user has ignored the table.
 
 use std::collections::BTreeMap;
 
 use sequor_migrate_state::MigrationScript;
+use xxhash_rust::xxh3::xxh3_128;
 
 use super::{
     TargetDatabase,
-    foreign_formats::{Column, HistoryFormat},
+    foreign_formats::{CatalogTable, Column, HistoryFormat, OTHER_SET, unqualified},
+    foreign_history::{Adoption, ForeignHistory, HistoryRow, is_created_by, is_same_table},
 };
 use crate::{
     database::{DatabaseConnection, DatabaseError},
-    migration_files::{normalize_version, parse_version, script_version},
+    migration_files::mentions_script,
     sql_splitter::HISTORY_TABLE,
 };
 
-/// The migration history that another tool, or another migration set, has recorded in a database.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct ForeignMigrationHistory {
-    /// The name of the tool.
-    pub(crate) tool_name: String,
-    /// The name of the history table.
-    pub(crate) table: String,
-    /// Whether that name is the tool's default. A renamed table often belongs to another application.
-    pub(crate) has_default_name: bool,
-    /// The version numbers or digests of the applied migrations. A number with the prefix `<=` covers all versions up
-    /// to it.
-    pub(crate) applied_versions: Vec<String>,
-    /// The version numbers of the migrations that failed or were interrupted.
-    pub(crate) failed_versions: Vec<String>,
-}
+/// Rows are counted up to this number, because a table that looks like a history may be a large one of the application.
+const COUNTED_ROWS_MAX: u32 = 100_000;
+/// Number of rows of a table that are searched for the names of scripts.
+const SAMPLED_ROWS: u32 = 10;
 
-impl ForeignMigrationHistory {
-    /// Returns whether the history lists the script as applied.
-    pub(crate) fn has_applied(&self, script: &MigrationScript) -> bool {
-        versions_contain_script(&self.applied_versions, script)
-    }
-
-    /// Returns whether the history lists the script, as applied or as failed.
-    pub(crate) fn lists_script(&self, script: &MigrationScript) -> bool {
-        self.has_applied(script) || versions_contain_script(&self.failed_versions, script)
-    }
-}
-
-fn versions_contain_script(numbers: &[String], script: &MigrationScript) -> bool {
-    // A repeatable script may run again, so no history counts.
-    if script.is_repeatable() {
-        return false;
-    }
-
-    let version = script_version(&script.name).map(normalize_version);
-    let parse = |text: &str| parse_version(text).map(normalize_version);
-    let digest = script.digest();
-    numbers.iter().any(|done| match done.strip_prefix("<=") {
-        Some(last) => version.as_ref().zip(parse(last)).is_some_and(|(version, last)| *version <= last),
-        None => {
-            *done == digest
-                || done.trim_end_matches(".sql") == script.name
-                || (version.is_some() && version == parse(done))
-        }
-    })
-}
-
-/// The history table of another tool.
-#[derive(Clone, Debug)]
-pub(super) struct ForeignTable {
-    name: String,
-    quoted_name: String,
-    format: &'static HistoryFormat,
-}
+type Rows = Vec<Vec<Option<String>>>;
 
 impl TargetDatabase {
     /// Returns the name of an application's table or view, if this tool has started no script in the database.
@@ -97,14 +53,16 @@ impl TargetDatabase {
             return Ok(None);
         }
 
-        let foreign = self.find_foreign_tables().await?;
-        let is_history =
-            |name: &String| name == HISTORY_TABLE || foreign.iter().any(|table| table.name == *name);
+        let mut foreign = self.list_tables().await?;
+        foreign.retain(|table| table.format().is_some());
+        let is_history = |name: &String| {
+            name == HISTORY_TABLE || foreign.iter().any(|table| unqualified(&table.name) == name)
+        };
         Ok(tables.into_iter().filter(|name| !is_history(name)).min())
     }
 
-    /// Returns the history tables of other tools. Searches the catalog only once per connection.
-    async fn find_foreign_tables(&mut self) -> Result<Vec<ForeignTable>, DatabaseError> {
+    /// Returns the tables in which another tool may keep its history. Reads the catalog only once per connection.
+    async fn list_tables(&mut self) -> Result<Vec<CatalogTable>, DatabaseError> {
         if let Some(tables) = &self.foreign_tables {
             return Ok(tables.clone());
         }
@@ -113,7 +71,8 @@ impl TargetDatabase {
         let query = match self.connection {
             // A history often has a schema of its own. One beside other tables belongs to that schema's tenant.
             DatabaseConnection::Postgres(_) => {
-                "SELECT relname, format('%I.%I', nspname, relname), attname, atttypid::regtype FROM pg_class c \
+                "SELECT CASE WHEN pg_table_is_visible(c.oid) THEN '' ELSE nspname || '.' END || relname, \
+                 format('%I.%I', nspname, relname), attname, atttypid::regtype FROM pg_class c \
                  JOIN pg_namespace n ON n.oid = relnamespace JOIN pg_attribute ON attrelid = c.oid \
                  WHERE relkind = 'r' AND attnum > 0 AND NOT attisdropped AND nspname <> 'pg_catalog' \
                  AND (pg_table_is_visible(c.oid) OR current_schema() = 'public' AND n.oid IN (SELECT relnamespace \
@@ -122,7 +81,8 @@ impl TargetDatabase {
             DatabaseConnection::Mariadb(_) => {
                 "SELECT table_name, CONCAT('`', REPLACE(table_schema, '`', '``'), '`.`', \
                  REPLACE(table_name, '`', '``'), '`'), column_name, data_type FROM information_schema.columns \
-                 WHERE table_schema = DATABASE()"
+                 WHERE table_schema = DATABASE() AND table_name NOT IN \
+                 (SELECT table_name FROM information_schema.views WHERE table_schema = DATABASE())"
             }
             // A virtual table has no root page, and its module may be missing.
             DatabaseConnection::Sqlite(_) => {
@@ -135,75 +95,161 @@ impl TargetDatabase {
         for row in self.connection.run(query).await?.rows {
             if let Ok([Some(table), Some(quoted_name), Some(name), kind]) = <[_; 4]>::try_from(row) {
                 let is_integer = kind.is_some_and(|kind| kind.to_ascii_lowercase().contains("int"));
-                columns_by_table.entry((table, quoted_name)).or_default().push(Column { name, is_integer });
+                columns_by_table
+                    .entry((table, quoted_name))
+                    .or_default()
+                    .push(Column { name: name.to_lowercase(), is_integer });
             }
         }
 
-        let tables = columns_by_table.into_iter().filter_map(|((name, quoted_name), columns)| {
-            let format = HistoryFormat::identify(&name, &columns)?;
-            Some(ForeignTable { name, quoted_name, format })
+        columns_by_table.retain(|(name, _), _| unqualified(name) != HISTORY_TABLE);
+        let tables = columns_by_table.into_iter().map(|((name, quoted_name), columns)| CatalogTable {
+            name,
+            quoted_name,
+            columns,
         });
         Ok(self.foreign_tables.insert(tables.collect()).clone())
     }
 
-    /// Returns the histories that other tools and other migration sets have recorded in this database.
+    /// Returns the tables whose first rows have the name of a script. That reveals a history of any name and shape.
     ///
     /// # Errors
-    /// Returns [`DatabaseError`] if a query fails.
-    pub(crate) async fn read_foreign_histories(
+    /// Returns [`DatabaseError`] if the catalog cannot be read, or the connection fails.
+    pub(crate) async fn find_tables_that_list(
         &mut self,
-    ) -> Result<Vec<ForeignMigrationHistory>, DatabaseError> {
-        let mut all = match self.read_foreign_tables().await {
-            // A script may have dropped a table since the search.
-            Err(DatabaseError::Rejected(_)) => {
-                self.foreign_tables = None;
-                self.read_foreign_tables().await?
+        scripts: &[&MigrationScript],
+    ) -> Result<Vec<String>, DatabaseError> {
+        let mut found = Vec::new();
+        for table in self.list_tables().await? {
+            if !table.may_be_history() || is_created_by(&table.name, scripts) {
+                continue;
             }
-            result => result?,
-        };
-
-        if self.has_history_table().await? {
-            let own = self.connection.quote_literal(&self.tag.migration_set);
-            let done = format!(
-                "SELECT name, digest FROM {} WHERE name <> {own} AND script <> '' AND done_at IS NOT NULL",
-                self.quoted_history_table
-            );
-            let mut names: BTreeMap<String, Vec<String>> = BTreeMap::new();
-            for row in self.connection.run(&done).await?.rows {
-                if let Ok([Some(name), Some(digest)]) = <[Option<String>; 2]>::try_from(row) {
-                    names.entry(name).or_default().push(digest);
-                }
+            let sample = format!("SELECT * FROM {} LIMIT {SAMPLED_ROWS}", table.quoted_name);
+            let mut cells =
+                self.try_query(&sample).await?.unwrap_or_default().into_iter().flatten().flatten();
+            if cells.any(|cell| scripts.iter().any(|script| mentions_script(&cell, &script.name))) {
+                found.push(table.name);
             }
-
-            let tool = |name: &str| format!("`sequor migrate` under the name {name}");
-            let named = |(name, done): (String, _)| ForeignMigrationHistory {
-                tool_name: tool(&name),
-                table: HISTORY_TABLE.to_owned(),
-                has_default_name: true,
-                applied_versions: done,
-                failed_versions: Vec::new(),
-            };
-            all.extend(names.into_iter().map(named));
         }
-        Ok(all)
+        Ok(found)
     }
 
-    async fn read_foreign_tables(&mut self) -> Result<Vec<ForeignMigrationHistory>, DatabaseError> {
-        let mut all = Vec::new();
-        for ForeignTable { name, quoted_name, format } in self.find_foreign_tables().await? {
-            let with_table = |query: &str| query.replace("{table}", &quoted_name);
-            all.push(ForeignMigrationHistory {
-                tool_name: format.tool.to_owned(),
-                has_default_name: name == format.default_table,
-                table: name,
-                applied_versions: self.query_first_column(&with_table(format.applied_query)).await?,
-                failed_versions: match format.failed_query {
-                    Some(query) => self.query_first_column(&with_table(query)).await?,
-                    None => Vec::new(),
-                },
-            });
+    /// Reads the histories of other tools and other migration sets, the tables that look like one or were adopted, and
+    /// the `further_tables`.
+    ///
+    /// # Errors
+    /// Returns [`DatabaseError`] if the catalog or sequor's own table cannot be read, or the connection fails.
+    pub(crate) async fn read_foreign_histories(
+        &mut self,
+        further_tables: &[String],
+    ) -> Result<Vec<ForeignHistory>, DatabaseError> {
+        let mut adoptions = self.read_adoptions().await?;
+        let mut histories = self.read_other_sets().await?;
+        for table in self.list_tables().await? {
+            let is_named = adoptions.contains_key(&table.name)
+                || further_tables.iter().any(|name| is_same_table(name, &table.name));
+            if is_named || table.format().is_some() || table.resembles_history() {
+                histories.extend(self.read_foreign_table(table).await?);
+            }
         }
-        Ok(all)
+        for history in &mut histories {
+            history.adoption = adoptions.remove(&history.table);
+        }
+        Ok(histories)
+    }
+
+    /// Reads one history. Returns `None` if the table was dropped since the catalog was read.
+    async fn read_foreign_table(
+        &mut self,
+        table: CatalogTable,
+    ) -> Result<Option<ForeignHistory>, DatabaseError> {
+        let quoted = &table.quoted_name;
+        if let Some(format) = table.format() {
+            let mut query = format.query.replace("{table}", quoted);
+            if let DatabaseConnection::Postgres(_) = self.connection {
+                query = query.replace("hex(checksum)", "encode(checksum, 'hex')");
+            }
+            if let Some(rows) = self.try_query(&query).await? {
+                return Ok(Some(new_history(table.name, Some(format), rows)));
+            }
+        }
+
+        // An unknown tool either adds a row for each script, or updates its only row.
+        let count = format!("SELECT count(*) FROM (SELECT 1 FROM {quoted} LIMIT {COUNTED_ROWS_MAX}) counted");
+        let rows = match self.try_query(&format!("SELECT * FROM {quoted} LIMIT 2")).await? {
+            Some(rows) if rows.len() < 2 => rows,
+            Some(_) => self.connection.run(&count).await?.rows,
+            None => {
+                self.foreign_tables = None;
+                if self.list_tables().await?.iter().all(|existing| existing.name != table.name) {
+                    return Ok(None);
+                }
+                // The user may not read the table, which must not count as empty.
+                vec![Vec::new()]
+            }
+        };
+        Ok(Some(new_history(table.name, None, rows)))
+    }
+
+    async fn read_other_sets(&mut self) -> Result<Vec<ForeignHistory>, DatabaseError> {
+        let mut histories = Vec::new();
+        if self.has_history_table().await? {
+            let table = self.quoted_history_table.clone();
+            let own = self.connection.quote_literal(&self.tag.migration_set);
+            let names = format!("SELECT DISTINCT name FROM {table} WHERE name <> {own} AND script <> ''");
+            for name in self.query_first_column(&names).await? {
+                let query =
+                    OTHER_SET.query.replace("{table}", &table) + &self.connection.quote_literal(&name);
+                histories.push(new_history(name, Some(&OTHER_SET), self.connection.run(&query).await?.rows));
+            }
+        }
+        Ok(histories)
+    }
+
+    /// Returns the adoptions of this migration set, by table.
+    async fn read_adoptions(&mut self) -> Result<BTreeMap<String, Adoption>, DatabaseError> {
+        if !self.has_history_table().await? {
+            return Ok(BTreeMap::new());
+        }
+        let prefix = self.adoption_row_name("");
+        let query = format!(
+            "SELECT name, digest, evidence, alone FROM {} WHERE script = ''",
+            self.quoted_history_table
+        );
+        let adoptions = self.connection.run(&query).await?.rows.into_iter().filter_map(|row| {
+            let [name, digest, last_script, alone] = <[Option<String>; 4]>::try_from(row).ok()?;
+            let adoption = Adoption { digest: digest?, last_script, is_ignored: alone? == "1" };
+            Some((name?.strip_prefix(&prefix)?.to_owned(), adoption))
+        });
+        Ok(adoptions.collect())
+    }
+
+    /// Returns the statements that record the adoption of a table.
+    pub(super) fn record_adoption_sql(&self, adopted_table: &str, adoption: &Adoption) -> String {
+        let quote = |text: &str| self.connection.quote_literal(text);
+        let table = &self.quoted_history_table;
+        let name = quote(&self.adoption_row_name(adopted_table));
+        format!(
+            "DELETE FROM {table} WHERE name = {name} AND script = ''; \
+             INSERT INTO {table} (name, script, digest, token, parts, alone, evidence) \
+             VALUES ({name}, '', {}, {}, 0, {}, {})",
+            quote(&adoption.digest),
+            self.tag.fencing_token,
+            u8::from(adoption.is_ignored),
+            adoption.last_script.as_deref().map_or_else(|| "NULL".to_owned(), quote)
+        )
+    }
+
+    fn adoption_row_name(&self, adopted_table: &str) -> String {
+        format!("{} adopted {adopted_table}", self.tag.migration_set)
+    }
+
+    /// Runs a query. Returns `None` if the database rejects it.
+    async fn try_query(&mut self, sql: &str) -> Result<Option<Rows>, DatabaseError> {
+        match self.connection.run(sql).await {
+            Err(DatabaseError::Rejected(_)) => Ok(None),
+            result => Ok(Some(result?.rows)),
+        }
     }
 
     async fn query_first_column(&mut self, sql: &str) -> Result<Vec<String>, DatabaseError> {
@@ -212,28 +258,15 @@ impl TargetDatabase {
     }
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn foreign_history_matches_a_script_by_version_or_digest() {
-        let is_in = |done: &str, name: &str| {
-            let script = MigrationScript { name: name.to_owned(), up: "SELECT 1".to_owned(), down: None };
-            let done = if done.is_empty() { script.digest() } else { done.to_owned() };
-            ForeignMigrationHistory {
-                tool_name: "it".to_owned(),
-                table: "history".to_owned(),
-                has_default_name: true,
-                applied_versions: vec![done],
-                failed_versions: Vec::new(),
-            }
-            .has_applied(&script)
-        };
-        assert!(is_in("7", "0007_a") && !is_in("7", "0006_a"));
-        assert!(is_in("<=7", "0006_a") && !is_in("<=7", "0008_a"));
-        assert!(is_in("1.2", "V1_2__a"));
-        assert!(is_in("2", "V2.0__a") && is_in("<=2", "V2.0__a") && is_in("2.0", "V2__a"));
-        assert!(is_in("", "0009_a") && !is_in(&"0".repeat(32), "0009_a"));
+fn new_history(table: String, format: Option<&'static HistoryFormat>, mut rows: Rows) -> ForeignHistory {
+    rows.sort();
+    let cells: Vec<_> = rows.iter().flatten().map(|cell| cell.as_deref().unwrap_or_default()).collect();
+    ForeignHistory {
+        table,
+        format,
+        is_empty: rows.is_empty(),
+        digest: format!("{:032x}", xxh3_128(cells.join("\0").as_bytes())),
+        rows: rows.iter().filter_map(|cells| Some(HistoryRow::parse(format?, cells))).collect(),
+        adoption: None,
     }
 }

@@ -23,7 +23,8 @@
 
 mod advisory_lock;
 mod apply_script;
-mod foreign_formats;
+pub(crate) mod foreign_formats;
+pub(crate) mod foreign_history;
 mod history_import;
 mod history_table;
 mod non_transactional_statements;
@@ -42,7 +43,6 @@ use sequor_migrate_state::{MigrationRunner, RegisteredDatabase};
 use thiserror::Error;
 use tokio::time::{Instant, sleep};
 
-pub(crate) use self::history_import::ForeignMigrationHistory;
 use crate::{
     database::{DatabaseAddress, DatabaseConnection, DatabaseError, RunnerTag},
     sql_splitter::{HISTORY_TABLE, SqlError},
@@ -216,8 +216,8 @@ pub(crate) struct TargetDatabase {
     quoted_history_table: String,
     /// The random seed of the database's identity. Empty until this runner has taken over the database.
     identity_seed: String,
-    /// The history tables of other tools, once this connection has searched for them.
-    foreign_tables: Option<Vec<history_import::ForeignTable>>,
+    /// The tables other than sequor's own, once this connection has read the catalog.
+    foreign_tables: Option<Vec<foreign_formats::CatalogTable>>,
     connection: DatabaseConnection,
 }
 
