@@ -44,17 +44,18 @@ impl PreflightArgs {
         }
 
         let mut histories = target.read_foreign_histories(&[]).await?;
-        histories.retain(|history| {
-            !history.is_among(&self.ignore_table) && !history.is_unchanged_since_adoption()
-        });
+        let ignored = target.resolve_table_names(&self.ignore_table).await?;
+        histories.retain(|history| !ignored.contains(&history.table));
         for history in &histories {
-            if history.adoption.is_some() {
+            let is_watched = history.adoption.is_some() && !(history.was_ignored() && pending.is_empty());
+            if is_watched && !history.is_unchanged_since_adoption() {
                 return Err(foreign_history_error(target, history, "has changed since the adoption"));
             }
-            if let Some(script) = pending.iter().find(|script| history.covers(script)) {
+            if let Some(script) = pending.iter().find(|script| history.covers_unadopted(script)) {
                 return Err(foreign_history_error(target, history, &format!("covers {}", script.name)));
             }
         }
+        histories.retain(|history| history.adoption.is_none());
         Ok(histories)
     }
 

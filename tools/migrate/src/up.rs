@@ -527,6 +527,7 @@ impl<'a> UpCommand<'a> {
 
         match applied {
             Ok(resolution) => {
+                target.refresh_adoptions(&migration.script).await?;
                 self.connection = Some((database.id, target));
                 self.applied_script_count += 1;
                 record_script_applied(run, script, database, resolution, started_at.elapsed()).await

@@ -97,7 +97,7 @@ fn script_with_another_checksum_is_refused() {
         "{CREATE} CREATE TABLE _prisma_migrations (migration_name text, checksum text, finished_at int, \
          rolled_back_at int); INSERT INTO _prisma_migrations VALUES ('1_create', 'e3b0', 1, NULL);"
     ));
-    expect_refusal(&env, "sqlite", "", "1_create has another checksum");
+    expect_refusal(&env, "sqlite", "", "1_create has run, but has another checksum");
     assert_eq!(balance_after_adopt_and_up(&env, "sqlite", "--applied 1_create"), "11");
     env.shutdown();
 }
@@ -135,6 +135,7 @@ fn new_rows_of_an_unknown_tool_stop_up_until_its_table_is_dropped() {
 
         env.query(&database, &format!("{DOUBLE} INSERT INTO done VALUES ('2_double');"));
         expect_rejection(&mut env.up_command(&database), "adopt DIR --up-to SCRIPT");
+        expect_rejection(&mut adopt(&env, &database, "--up-to 1_create"), "in done about 2_double");
         assert_eq!(balance_after_adopt_and_up(&env, &database, "--up-to 2_double"), "11");
 
         env.query(&database, "INSERT INTO done VALUES ('3_increment');");
@@ -147,7 +148,7 @@ fn new_rows_of_an_unknown_tool_stop_up_until_its_table_is_dropped() {
 
 #[test]
 fn table_that_looks_like_a_history_stops_up_unless_a_script_creates_it_or_it_is_ignored() {
-    let own = "CREATE TABLE bird_migrations (id int); INSERT INTO bird_migrations VALUES (1);";
+    let own = "CREATE TABLE bird_migrations AS SELECT 1 AS id;";
     let env = TestEnv::new(&[("0_own.sql", own), SCRIPTS[0], SCRIPTS[1]]);
     for database in env.database_names() {
         for script in ["0_own", "1_create"] {
@@ -160,5 +161,54 @@ fn table_that_looks_like_a_history_stops_up_unless_a_script_creates_it_or_it_is_
         expect_rejection(&mut env.up_command(&database), "pass --ignore-table patches");
         run_and_assert_success(env.up_command(&database).args(["--ignore-table", "patches"]));
     }
+    env.shutdown();
+}
+
+#[test]
+fn script_that_is_restored_after_the_adoption_does_not_run_again() {
+    let env = with_history(&SCRIPTS[..1], &["1", "2"]);
+    run_and_assert_success(&mut adopt(&env, "sqlite", "--ignore-row 2"));
+    env.write_script("2_double.sql", DOUBLE);
+    expect_rejection(&mut env.up_command("sqlite"), "which covers 2_double");
+    expect_rejection(&mut adopt(&env, "sqlite", ""), "pass --applied 2_double");
+    assert_eq!(balance_after_adopt_and_up(&env, "sqlite", "--applied 2_double"), "5");
+    env.shutdown();
+}
+
+#[test]
+fn list_of_numbers_is_no_high_water_mark_and_scripts_may_extend_it() {
+    let env = TestEnv::new(&SCRIPTS);
+    env.write_script("2_double.sql", &format!("{DOUBLE} INSERT INTO schema_version VALUES (2);"));
+    env.query("sqlite", CREATE);
+    env.query(
+        "sqlite",
+        "CREATE TABLE schema_version (version int); INSERT INTO schema_version VALUES (1), (3);",
+    );
+    expect_refusal(&env, "sqlite", "", "from an unknown tool");
+    expect_refusal(
+        &env,
+        "sqlite",
+        "--table schema_version --applied 3_increment",
+        "1_create would be pending",
+    );
+    let options = "--table schema_version --up-to 3_increment --pending 2_double";
+    assert_eq!(balance_after_adopt_and_up(&env, "sqlite", options), "10");
+    run_and_assert_success(&mut env.up_command("sqlite"));
+    env.shutdown();
+}
+
+#[test]
+fn ignored_table_does_not_hide_one_with_the_same_name_in_another_schema() {
+    let env = TestEnv::with_postgres(&SCRIPTS);
+    env.query("postgres", CREATE);
+    env.query(
+        "postgres",
+        "CREATE TABLE schema_migrations AS SELECT 1 AS version, false AS dirty; CREATE SCHEMA library;
+         CREATE TABLE library.schema_migrations AS SELECT 9 AS version, false AS dirty;",
+    );
+    assert_eq!(
+        balance_after_adopt_and_up(&env, "postgres", "--ignore-table library.schema_migrations"),
+        "11"
+    );
     env.shutdown();
 }

@@ -50,8 +50,6 @@ enum Verdict {
 pub(super) struct HistoryMatch<'a> {
     /// The names of the scripts that the tool has applied.
     pub(super) applied: BTreeSet<&'a str>,
-    /// The last script that a row covers, apart from the repeatable ones.
-    pub(super) last_script: Option<&'a str>,
     /// The unresolved problems, each with its remedy.
     pub(super) problems: Vec<String>,
 }
@@ -77,8 +75,7 @@ impl<'a, 'h> Matcher<'a, 'h> {
         scripts: &'a [MigrationScript],
         checksums: Checksums,
     ) -> Self {
-        let last_script = history.adoption.as_ref().and_then(|adoption| adoption.last_script.as_ref());
-        let last_adopted = scripts.iter().position(|script| Some(&script.name) == last_script);
+        let last_adopted = scripts.iter().rposition(|script| history.was_adopted_with(script));
         let scripts: Vec<_> =
             scripts.iter().map(|script| (script, scheme.version_of_script(&script.name))).collect();
         let last_covered = scripts.iter().rposition(|(script, version)| {
@@ -97,8 +94,7 @@ impl<'a, 'h> Matcher<'a, 'h> {
         resolutions: &Resolutions,
         is_recorded: impl Fn(&str) -> bool,
     ) -> HistoryMatch<'a> {
-        let last_script = self.last_covered.map(|at| &*self.scripts[at].0.name);
-        let mut result = HistoryMatch { last_script, ..HistoryMatch::default() };
+        let mut result = HistoryMatch::default();
         for HistoryRow { id, .. } in
             self.unmatched_rows.iter().filter(|row| !resolutions.ignore_row.contains(&row.id))
         {
@@ -113,7 +109,7 @@ impl<'a, 'h> Matcher<'a, 'h> {
                 continue;
             }
             if is_recorded(name) {
-                if Some(at) == self.last_adopted && self.rows_covering(at).is_empty() {
+                if self.history.was_adopted_with(script) && self.rows_covering(at).is_empty() {
                     result.problems.push(format!(
                         "{name} was adopted, but has left the history: apply it again with the other tool or, if its \
                          changes are still there, pass --applied {name}"
@@ -161,9 +157,12 @@ impl<'a, 'h> Matcher<'a, 'h> {
                 "has failed or was interrupted, so complete or undo its changes first".to_owned()
             }
             None if has_changed && script.is_repeatable() => return Verdict::Pending,
-            None if has_changed => "has another checksum than the script that ran".to_owned(),
-            None if Some(at) <= self.last_adopted => {
-                "was reverted or left pending after the last adoption".to_owned()
+            None if has_changed => {
+                "has run, but has another checksum now (in Atlas, an earlier file can be the cause)"
+                    .to_owned()
+            }
+            None if Some(at) <= self.last_adopted || self.history.is_unchanged_since_adoption() => {
+                "was added, reverted or left pending after the last adoption".to_owned()
             }
             None => return Verdict::Applied,
         })

@@ -26,7 +26,7 @@ pub(crate) use self::{
         is_flyway_name, normalize_name, normalize_version, parse_version, script_version, starts_with_date,
     },
     order::write_order_file,
-    other_files::mentions_script,
+    other_files::{ignored_checkpoints, mentions_script},
     script_file::ScriptFile,
 };
 

@@ -26,13 +26,30 @@ pub(super) fn read_ignored_paths(directory: &Path) -> Result<Vec<PathBuf>, CliEr
     Ok(lines.map(|line| directory.join(line)).collect())
 }
 
+/// Returns the names of the ignored scripts that are checkpoints of Atlas. Such a script replaces all earlier ones.
+///
+/// # Errors
+/// Fails if a file cannot be read.
+pub(crate) fn ignored_checkpoints(directory: &Path) -> Result<Vec<String>, CliError> {
+    let mut names = Vec::new();
+    for path in read_ignored_paths(directory)? {
+        if path.extension().is_some_and(|extension| extension == "sql")
+            && read_optional_file(&path)?.lines().any(|line| line.starts_with("-- atlas:checkpoint"))
+        {
+            names.push(path.file_stem().unwrap_or_default().to_string_lossy().into_owned());
+        }
+    }
+    Ok(names)
+}
+
 /// Returns whether `text` has the name of a script. A name that is only a number needs its extension.
 pub(crate) fn mentions_script(text: &str, script: &str) -> bool {
-    if script.contains(char::is_alphabetic) {
-        text.contains(script)
-    } else {
-        text.contains(&format!("{script}.sql"))
-    }
+    text.match_indices(script).any(|(at, _)| {
+        let is_in_name = |letter: char| letter.is_alphanumeric() || letter == '_';
+        let after = &text[at + script.len()..];
+        let is_whole = !text[..at].ends_with(is_in_name) && !after.starts_with(is_in_name);
+        is_whole && (script.contains(char::is_alphabetic) || after.starts_with(".sql"))
+    })
 }
 
 /// Checks that none of the `files`, which are no scripts, may be a manifest.

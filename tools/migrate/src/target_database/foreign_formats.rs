@@ -6,7 +6,7 @@ use crate::migration_files::{normalize_name, normalize_version, parse_version, s
 
 /// Parts of a table's name, without underscores, that suggest a migration history.
 const HISTORY_NAME_PARTS: [&str; 10] = [
-    "migrat",
+    "migrations",
     "schemaversion",
     "schemahistory",
     "schemarevision",
@@ -109,8 +109,9 @@ pub(super) fn unqualified(table: &str) -> &str {
 
 /// Returns whether the name of a table suggests a migration history.
 pub(super) fn has_history_name(table: &str) -> bool {
-    let name = table.to_lowercase().replace('_', "");
-    HISTORY_NAME_PARTS.iter().any(|part| name.contains(part))
+    let name = table.to_lowercase();
+    name.split(['_', '.']).any(|word| word.starts_with("migrat"))
+        || HISTORY_NAME_PARTS.iter().any(|part| name.replace('_', "").contains(part))
 }
 
 impl CatalogTable {

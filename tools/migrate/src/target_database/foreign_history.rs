@@ -3,6 +3,7 @@
 use std::fmt;
 
 use sequor_migrate_state::MigrationScript;
+use xxhash_rust::xxh3::xxh3_64;
 
 use super::foreign_formats::{HistoryFormat, OTHER_SET, Version, has_history_name, unqualified};
 
@@ -27,9 +28,20 @@ pub(crate) struct ForeignHistory {
 pub(crate) struct Adoption {
     /// The history's digest at that time.
     pub(crate) digest: String,
-    /// The last script that the history covered. `None` if it was empty, unreadable or ignored.
-    pub(crate) last_script: Option<String>,
+    /// Short hashes of the names of the scripts that it covered. The names might not fit into one column.
+    pub(super) script_hashes: Vec<String>,
     pub(crate) is_ignored: bool,
+}
+
+impl Adoption {
+    pub(crate) fn new(history: &ForeignHistory, scripts: &[MigrationScript], is_ignored: bool) -> Self {
+        let covered = scripts.iter().filter(|script| !is_ignored && history.covers(script));
+        Self { digest: history.digest.clone(), script_hashes: covered.map(name_hash).collect(), is_ignored }
+    }
+}
+
+fn name_hash(script: &MigrationScript) -> String {
+    format!("{:08x}", xxh3_64(script.name.as_bytes()) >> 32)
 }
 
 /// One current row of a history.
@@ -93,13 +105,33 @@ impl ForeignHistory {
         self.rows.iter().any(|row| row.covers(script, &version))
     }
 
+    /// Makes the row of this script a baseline, if the script is applied.
+    pub(crate) fn treat_as_baseline(&mut self, script: &str) {
+        let version = self.format.map(|format| format.versions.version_of_script(script));
+        for row in &mut self.rows {
+            if row.kind == RowKind::Applied && Some(&row.version) == version.as_ref() {
+                row.kind = RowKind::Baseline;
+            }
+        }
+    }
+
     pub(crate) fn is_other_set(&self) -> bool {
         self.format == Some(&OTHER_SET)
     }
 
-    /// Returns whether one of `names` is this table's, with or without its schema.
-    pub(crate) fn is_among(&self, names: &[String]) -> bool {
-        names.iter().any(|name| is_same_table(name, &self.table))
+    /// Returns whether the history covered this script at the last adoption. If the script is pending, the user has
+    /// declared it so, or has reverted it.
+    pub(crate) fn was_adopted_with(&self, script: &MigrationScript) -> bool {
+        self.adoption.as_ref().is_some_and(|adoption| adoption.script_hashes.contains(&name_hash(script)))
+    }
+
+    pub(crate) fn was_ignored(&self) -> bool {
+        self.adoption.as_ref().is_some_and(|adoption| adoption.is_ignored)
+    }
+
+    /// Returns whether the history covers a script that no adoption has accounted for.
+    pub(crate) fn covers_unadopted(&self, script: &MigrationScript) -> bool {
+        !self.was_ignored() && self.covers(script) && !self.was_adopted_with(script)
     }
 
     /// Returns whether the table is as the last `adopt` has found it.
@@ -138,10 +170,6 @@ impl fmt::Display for ForeignHistory {
     }
 }
 
-pub(super) fn is_same_table(a: &str, b: &str) -> bool {
-    a == b || a == unqualified(b) || unqualified(a) == b
-}
-
 /// Returns whether one of the scripts creates this table, or renames another to it. It is then the application's.
 pub(crate) fn is_created_by(table: &str, scripts: &[&MigrationScript]) -> bool {
     let table = unqualified(table).to_lowercase();
@@ -151,9 +179,11 @@ pub(crate) fn is_created_by(table: &str, scripts: &[&MigrationScript]) -> bool {
         heads.any(|head| {
             let words = head.split(|letter: char| !letter.is_alphanumeric() && letter != '_');
             let words: Vec<_> = words.filter(|word| !word.is_empty()).collect();
-            words.last() == Some(&&*table)
-                && words.contains(&"table")
-                && (words.contains(&"create") || words.contains(&"rename"))
+            let Some(at) = words.iter().rposition(|word| *word == table) else { return false };
+            // The longest introduction is `CREATE UNLOGGED TABLE IF NOT EXISTS schema`.
+            let before = &words[at.saturating_sub(7)..at];
+            before.contains(&"rename")
+                || before.contains(&"create") && before.contains(&"table") && !before.contains(&"from")
         })
     })
 }

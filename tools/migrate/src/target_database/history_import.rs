@@ -1,7 +1,7 @@
 //! Finds and reads the histories of other tools and of other migration sets, and records their adoption.
 //!
 //! An adoption is a row of sequor's history table with an empty `script`. Its `name` is that of the migration set and
-//! of the adopted table, `evidence` is the last adopted script, and `alone` is 1 if the user has ignored the table.
+//! of the adopted table, `evidence` identifies the scripts that it covered, and `alone` is 1 if it was ignored.
 
 use std::collections::BTreeMap;
 
@@ -9,9 +9,9 @@ use sequor_migrate_state::MigrationScript;
 use xxhash_rust::xxh3::xxh3_128;
 
 use super::{
-    TargetDatabase,
+    ApplyScriptError, TargetDatabase,
     foreign_formats::{CatalogTable, Column, HistoryFormat, OTHER_SET, unqualified},
-    foreign_history::{Adoption, ForeignHistory, HistoryRow, is_created_by, is_same_table},
+    foreign_history::{Adoption, ForeignHistory, HistoryRow, RowKind},
 };
 use crate::{
     database::{DatabaseConnection, DatabaseError},
@@ -75,8 +75,9 @@ impl TargetDatabase {
                  format('%I.%I', nspname, relname), attname, atttypid::regtype FROM pg_class c \
                  JOIN pg_namespace n ON n.oid = relnamespace JOIN pg_attribute ON attrelid = c.oid \
                  WHERE relkind = 'r' AND attnum > 0 AND NOT attisdropped AND nspname <> 'pg_catalog' \
-                 AND (pg_table_is_visible(c.oid) OR current_schema() = 'public' AND n.oid IN (SELECT relnamespace \
-                 FROM pg_class WHERE relkind IN ('r', 'p') GROUP BY relnamespace HAVING count(*) = 1))"
+                 AND NOT relispartition AND (pg_table_is_visible(c.oid) OR current_schema() = 'public' \
+                 AND (nspname ~* '(^|_)migrat' OR n.oid IN (SELECT relnamespace FROM pg_class \
+                 WHERE relkind IN ('r', 'p') GROUP BY relnamespace HAVING count(*) = 1)))"
             }
             DatabaseConnection::Mariadb(_) => {
                 "SELECT table_name, CONCAT('`', REPLACE(table_schema, '`', '``'), '`.`', \
@@ -111,27 +112,74 @@ impl TargetDatabase {
         Ok(self.foreign_tables.insert(tables.collect()).clone())
     }
 
-    /// Returns the tables whose first rows have the name of a script. That reveals a history of any name and shape.
+    /// Converts the names that a user has given to those of [`ForeignHistory::table`]. A name may have or lack the
+    /// schema, but never stands for two tables.
+    ///
+    /// # Errors
+    /// Returns [`DatabaseError`] if the catalog cannot be read.
+    pub(crate) async fn resolve_table_names(
+        &mut self,
+        names: &[String],
+    ) -> Result<Vec<String>, DatabaseError> {
+        let tables = self.list_tables().await?;
+        let resolve = |name: &String| {
+            let is_named = |table: &&CatalogTable| {
+                unqualified(&table.name) == name || table.quoted_name.replace(['"', '`'], "") == *name
+            };
+            match tables.iter().filter(is_named).collect::<Vec<_>>()[..] {
+                [only] => only.name.clone(),
+                _ => name.clone(),
+            }
+        };
+        Ok(names.iter().map(resolve).collect())
+    }
+
+    /// Returns the tables whose first rows have the name of a script, each with all scripts that it names. That reveals
+    /// a history of any name and shape.
     ///
     /// # Errors
     /// Returns [`DatabaseError`] if the catalog cannot be read, or the connection fails.
-    pub(crate) async fn find_tables_that_list(
+    pub(crate) async fn find_script_names<'a>(
         &mut self,
-        scripts: &[&MigrationScript],
-    ) -> Result<Vec<String>, DatabaseError> {
-        let mut found = Vec::new();
-        for table in self.list_tables().await? {
-            if !table.may_be_history() || is_created_by(&table.name, scripts) {
-                continue;
-            }
-            let sample = format!("SELECT * FROM {} LIMIT {SAMPLED_ROWS}", table.quoted_name);
-            let mut cells =
-                self.try_query(&sample).await?.unwrap_or_default().into_iter().flatten().flatten();
-            if cells.any(|cell| scripts.iter().any(|script| mentions_script(&cell, &script.name))) {
-                found.push(table.name);
+        scripts: &'a [MigrationScript],
+    ) -> Result<BTreeMap<String, Vec<&'a str>>, DatabaseError> {
+        let mut found = BTreeMap::new();
+        for table in self.list_tables().await?.into_iter().filter(CatalogTable::may_be_history) {
+            for limit in [SAMPLED_ROWS, COUNTED_ROWS_MAX] {
+                let rows =
+                    self.try_query(&format!("SELECT * FROM {} LIMIT {limit}", table.quoted_name)).await?;
+                let text = join_cells(&rows.unwrap_or_default());
+                let names = scripts.iter().map(|script| &*script.name);
+                let names: Vec<_> = names.filter(|name| mentions_script(&text, name)).collect();
+                if names.is_empty() {
+                    break;
+                }
+                found.insert(table.name.clone(), names);
             }
         }
         Ok(found)
+    }
+
+    /// Accepts the changes of the adopted tables that `script`, which has just run, names. Some teams' scripts write
+    /// their own row. After a crash before this step, `up` asks for another adoption.
+    ///
+    /// # Errors
+    /// Returns [`ApplyScriptError`] if a statement fails, or if this runner was superseded.
+    pub(crate) async fn refresh_adoptions(
+        &mut self,
+        script: &MigrationScript,
+    ) -> Result<(), ApplyScriptError> {
+        let is_named = |table: &String| script.up.to_lowercase().contains(&unqualified(table).to_lowercase());
+        if !self.read_adoptions().await?.keys().any(is_named) {
+            return Ok(());
+        }
+        for ForeignHistory { table, digest, adoption, .. } in self.read_foreign_histories(&[]).await? {
+            if let Some(adoption) = adoption.filter(|_| is_named(&table)) {
+                self.run_fenced("", &self.record_adoption_sql(&table, &Adoption { digest, ..adoption }))
+                    .await?;
+            }
+        }
+        Ok(())
     }
 
     /// Reads the histories of other tools and other migration sets, the tables that look like one or were adopted, and
@@ -146,8 +194,7 @@ impl TargetDatabase {
         let mut adoptions = self.read_adoptions().await?;
         let mut histories = self.read_other_sets().await?;
         for table in self.list_tables().await? {
-            let is_named = adoptions.contains_key(&table.name)
-                || further_tables.iter().any(|name| is_same_table(name, &table.name));
+            let is_named = adoptions.contains_key(&table.name) || further_tables.contains(&table.name);
             if is_named || table.format().is_some() || table.resembles_history() {
                 histories.extend(self.read_foreign_table(table).await?);
             }
@@ -170,7 +217,13 @@ impl TargetDatabase {
                 query = query.replace("hex(checksum)", "encode(checksum, 'hex')");
             }
             if let Some(rows) = self.try_query(&query).await? {
-                return Ok(Some(new_history(table.name, Some(format), rows)));
+                let history = new_history(table.name.clone(), Some(format), rows);
+                // A table with several such rows only has the same columns.
+                if history.rows.len() <= 1
+                    || history.rows.iter().all(|row| row.kind != RowKind::HighWaterMark)
+                {
+                    return Ok(Some(history));
+                }
             }
         }
 
@@ -217,8 +270,9 @@ impl TargetDatabase {
             self.quoted_history_table
         );
         let adoptions = self.connection.run(&query).await?.rows.into_iter().filter_map(|row| {
-            let [name, digest, last_script, alone] = <[Option<String>; 4]>::try_from(row).ok()?;
-            let adoption = Adoption { digest: digest?, last_script, is_ignored: alone? == "1" };
+            let [name, digest, hashes, alone] = <[Option<String>; 4]>::try_from(row).ok()?;
+            let script_hashes = hashes?.split_whitespace().map(str::to_owned).collect();
+            let adoption = Adoption { digest: digest?, script_hashes, is_ignored: alone? == "1" };
             Some((name?.strip_prefix(&prefix)?.to_owned(), adoption))
         });
         Ok(adoptions.collect())
@@ -236,7 +290,7 @@ impl TargetDatabase {
             quote(&adoption.digest),
             self.tag.fencing_token,
             u8::from(adoption.is_ignored),
-            adoption.last_script.as_deref().map_or_else(|| "NULL".to_owned(), quote)
+            quote(&adoption.script_hashes.join(" "))
         )
     }
 
@@ -260,13 +314,16 @@ impl TargetDatabase {
 
 fn new_history(table: String, format: Option<&'static HistoryFormat>, mut rows: Rows) -> ForeignHistory {
     rows.sort();
-    let cells: Vec<_> = rows.iter().flatten().map(|cell| cell.as_deref().unwrap_or_default()).collect();
     ForeignHistory {
         table,
         format,
         is_empty: rows.is_empty(),
-        digest: format!("{:032x}", xxh3_128(cells.join("\0").as_bytes())),
+        digest: format!("{:032x}", xxh3_128(join_cells(&rows).as_bytes())),
         rows: rows.iter().filter_map(|cells| Some(HistoryRow::parse(format?, cells))).collect(),
         adoption: None,
     }
+}
+
+fn join_cells(rows: &Rows) -> String {
+    rows.iter().flatten().map(|cell| cell.as_deref().unwrap_or_default()).collect::<Vec<_>>().join("\0")
 }
