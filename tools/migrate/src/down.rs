@@ -105,7 +105,10 @@ pub(crate) async fn revert(args: DownArgs, client: &Client) -> Result<(), CliErr
                 return Err(CliExitCode::Precondition.with_message(text));
             };
             db_state.check_script_digest(migration)?;
-            if let Err(error) = db_state.placeholders.substitute_and_split(name, down, target.dialect()) {
+            let parts = db_state.placeholders.substitute_and_split(name, down, target.dialect());
+            if let Err(error) =
+                parts.and_then(|parts| target.check_session(&parts, states[name].reverted_part_count))
+            {
                 return Err(CliExitCode::Usage.with_message(format!("the down script of {name}: {error}")));
             }
         }

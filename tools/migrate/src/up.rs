@@ -211,6 +211,13 @@ impl<'a> UpCommand<'a> {
         }
         for script in &pending {
             validate_script(script, self.directory, placeholders, target.dialect())?;
+            let state = states.get(&script.name).filter(|state| !state.is_done);
+            placeholders
+                .substitute_and_split(&script.name, &script.up, target.dialect())
+                .and_then(|parts| {
+                    target.check_session(&parts, state.map_or(0, |state| state.applied_part_count))
+                })
+                .map_err(|error| CliExitCode::Usage.with_message(format!("{}: {error}", script.name)))?;
         }
         Ok(pending)
     }
@@ -476,8 +483,7 @@ impl<'a> UpCommand<'a> {
         }
     }
 
-    /// Returns a connection to a database that this runner has taken over. Reuses the open connection if it still
-    /// responds.
+    /// Returns a new session in a database that this runner has taken over.
     async fn connect(
         &mut self,
         run: &MigrationRunner,
@@ -486,8 +492,8 @@ impl<'a> UpCommand<'a> {
     ) -> Result<TargetDatabase, ApplyScriptError> {
         if let Some((id, mut target)) = self.connection.take()
             && id == db_state.identity.id
-            && target.ping().await
         {
+            target.renew_session().await?;
             return Ok(target);
         }
         TargetDatabase::reconnect(address, &self.args.set.name, run).await
@@ -579,6 +585,10 @@ async fn record_script_failed(
             | ApplyScriptError::Database(DatabaseError::Rejected(_) | DatabaseError::Locked(_))
     );
 
+    // The role that the script has selected may be unable to read the history.
+    if is_rejected {
+        let _ignored = target.renew_session().await;
+    }
     let state_after =
         target.read_script_states().await.map(|mut states| states.remove(&migration.script.name));
     let is_open = matches!(&state_after, Ok(Some(state_after)) if state_after.is_in_doubt);

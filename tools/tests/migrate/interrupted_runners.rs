@@ -31,7 +31,7 @@ fn killed_runner_needs_no_manual_recovery() {
 #[test]
 fn migrations_work_behind_a_transaction_pooler() {
     let env = TestEnv::with_postgres(&[FIRST, SECOND]);
-    let _pooler = Pooler::start(&env.databases);
+    let _pooler = Pooler::start(&env.databases, "", "");
 
     let runners: Vec<Child> = (0..10).map(|_| spawn_piped(&mut env.up_command("pooled"))).collect();
     runners.into_iter().for_each(expect_success);

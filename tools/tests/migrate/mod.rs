@@ -10,6 +10,7 @@ mod formats;
 mod interrupted_runners;
 mod mariadb;
 mod postgres_tls;
+mod sessions;
 
 use std::{
     fs,
@@ -149,16 +150,16 @@ const POOLER_PORT: u16 = 6432;
 struct Pooler(Child);
 
 impl Pooler {
-    /// Starts PgBouncer, or skips the test.
-    fn start(databases: &Databases) -> Self {
+    /// Starts PgBouncer with further options for its database and further settings, or skips the test.
+    fn start(databases: &Databases, options: &str, settings: &str) -> Self {
         let program = require_program("pgbouncer");
         let dir = databases.data_dir();
         let file = dir.join("pgbouncer.ini");
         let path = dir.display();
         let text = format!(
-            "[databases]\npostgres = host={path} user=postgres\n[pgbouncer]\nunix_socket_dir = {path}\n\
+            "[databases]\npostgres = host={path} user=postgres {options}\n[pgbouncer]\nunix_socket_dir = {path}\n\
              listen_port = {POOLER_PORT}\nlisten_addr =\nauth_type = any\npool_mode = transaction\n\
-             default_pool_size = 5\nlogfile = {path}/pgbouncer.log\n"
+             default_pool_size = 5\nlogfile = {path}/pgbouncer.log\n{settings}\n"
         );
         fs::write(&file, text).unwrap();
 
@@ -531,7 +532,7 @@ fn a_dump_can_be_the_first_script() {
             "mariadb" => {
                 let url = url(&database);
                 let (name, socket) = url.split_once('/').unwrap().1.split_once("?socket=").unwrap();
-                dump.args(["--no-defaults", "-uroot", "--skip-add-locks", "-S", socket, name])
+                dump.args(["--no-defaults", "-uroot", "-S", socket, name])
             }
             _ => dump.args([
                 &*url(&database),
@@ -643,13 +644,6 @@ fn session_setting_applies_to_all_parts_of_a_script() {
     let rows = "SELECT (SELECT count(*) FROM public.orders) || ' ' || (SELECT count(*) FROM archive.orders);";
     assert_eq!(env.query(database, rows), "1 0");
 
-    env.write_script("0003_c.sql", "SET search_path = archive;\nVACUUM orders;");
-    let rejected = env.up_command(database).output().unwrap();
-    assert!(
-        combined_output(&rejected).contains("line 2 cannot run in a transaction"),
-        "{}",
-        combined_output(&rejected)
-    );
     env.write_script("0003_c.sql", "SELECT 1;\nSELEC 2;");
     let rejected = env.up_command(database).output().unwrap();
     assert!(combined_output(&rejected).contains("in the line: SELEC 2"), "{}", combined_output(&rejected));

@@ -58,6 +58,8 @@ pub(super) fn check_url(url: &str) -> Result<String, String> {
 pub(super) struct PgConnectOptions {
     /// The settings that `tokio-postgres` understands.
     pub(super) config: Config,
+    /// The same without the startup options, which a pooler may reject.
+    pub(super) pooler_config: Config,
     /// How the certificate of the server is verified.
     pub(super) tls: PgTlsOptions,
     /// The schema search path, if the URL sets it with a dedicated option.
@@ -96,17 +98,43 @@ impl PgConnectOptions {
             }
         }
 
-        let url = format!("{base}?{}", kept.join("&"));
-        let mut config: Config = url.parse().map_err(|error: tokio_postgres::Error| {
-            std::error::Error::source(&error).map_or_else(|| error.to_string(), ToString::to_string)
-        })?;
+        let parse = |options: &[String]| {
+            format!("{base}?{}", options.join("&")).parse::<Config>().map_err(|error| {
+                std::error::Error::source(&error).map_or_else(|| error.to_string(), ToString::to_string)
+            })
+        };
+        let mut config = parse(&kept)?;
+        kept.retain(|option| !option.starts_with("options="));
+        let pooler_config = parse(&kept)?;
         if let Some(search_path) = &search_path {
             // Escape spaces, which would end the value.
             let escaped = search_path.replace('\\', "\\\\").replace(' ', "\\ ");
             let before = config.get_options().map(|before| format!("{before} ")).unwrap_or_default();
             config.options(format!("{before}-c search_path={escaped}"));
         }
-        Ok(Self { config, tls, search_path, ignored_options })
+        Ok(Self { config, pooler_config, tls, search_path, ignored_options })
+    }
+
+    /// Returns the names and values of the settings in the startup options, which include the schema.
+    pub(super) fn settings(&self) -> Vec<(String, String)> {
+        // Whitespace separates the arguments, unless a backslash precedes it.
+        let mut arguments = Vec::new();
+        let mut argument = String::new();
+        let mut characters = self.config.get_options().unwrap_or_default().chars().chain([' ']);
+        while let Some(character) = characters.next() {
+            match character {
+                '\\' => argument.extend(characters.next()),
+                _ if character.is_ascii_whitespace() => arguments.push(std::mem::take(&mut argument)),
+                _ => argument.push(character),
+            }
+        }
+
+        let parse = |argument: &String| {
+            let (name, value) = argument.split_once('=')?;
+            let name = name.strip_prefix("--").or(name.strip_prefix("-c")).unwrap_or(name);
+            Some((name.to_lowercase().replace('-', "_"), value.to_owned()))
+        };
+        arguments.iter().filter_map(parse).collect()
     }
 
     /// Returns the host, the database name and the schema, for display.
@@ -250,6 +278,8 @@ mod tests {
         let tenant = read("options=-c%20statement_timeout%3D0&schema=tenant%201").unwrap();
         assert_eq!(tenant.display_name().unwrap(), "db/shop/tenant 1");
         assert_eq!(tenant.config.get_options(), Some("-c statement_timeout=0 -c search_path=tenant\\ 1"));
+        let settings = [("statement_timeout", "0"), ("search_path", "tenant 1")];
+        assert_eq!(tenant.settings(), settings.map(|(name, value)| (name.to_owned(), value.to_owned())));
     }
 
     #[test]

@@ -13,7 +13,7 @@ use super::{
     shared_driver_types::{DatabaseError, QueryResult, RunnerTag, print_server_warning},
     url::{self, is_ignorable_option},
 };
-use crate::sql_splitter::{Dialect, statement_spans};
+use crate::sql_splitter::{Dialect, mariadb::split_standalone_part, statement_spans};
 
 /// The timeout for establishing a connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -153,15 +153,16 @@ impl MariadbConnection {
     }
 
     pub(super) async fn run_outside_transaction(&mut self, sql: &str) -> Result<(), DatabaseError> {
-        self.run(&format!("{STANDALONE_MARKER}{sql}")).await?;
-        self.print_warnings().await;
+        for statement in split_standalone_part(sql)? {
+            self.run(&format!("{STANDALONE_MARKER}{statement}")).await?;
+            self.print_warnings().await;
+        }
         Ok(())
     }
 
     /// Executes a script's statements one by one, because the server keeps only the warnings of the last statement.
     pub(super) async fn run_script(&mut self, sql: &str) -> Result<(), DatabaseError> {
-        let spans = statement_spans(sql, Dialect::Mariadb);
-        for span in spans.map_err(|error| DatabaseError::Rejected(error.to_string()))? {
+        for span in statement_spans(sql, Dialect::Mariadb)? {
             self.run(&sql[span]).await?;
             self.print_warnings().await;
         }
@@ -217,14 +218,10 @@ impl MariadbConnection {
         }
     }
 
-    /// Resets the session. This clears what scripts have set, and releases the advisory lock.
-    pub(crate) async fn reset_session(&mut self) -> Result<(), DatabaseError> {
-        if !self.connection.reset().await.map_err(convert_error)? {
-            return Err(DatabaseError::Rejected(
-                "this version of the server is too old: it cannot reset a connection".into(),
-            ));
-        }
-        self.init_session().await
+    /// Releases the advisory lock, and the locks that a script has taken.
+    pub(super) async fn release_locks(&mut self) {
+        // If the reset fails, the server releases them when the connection closes.
+        let _ignored = self.connection.reset().await;
     }
 
     async fn query_value(&mut self, sql: &str) -> Result<Option<String>, DatabaseError> {

@@ -4,7 +4,9 @@
 //! | file | contents |
 //! |---|---|
 //! | `postgres.rs` | PostgreSQL, also behind a pooler |
+//! | `postgres_session.rs` | PostgreSQL's transactions and session state |
 //! | `sqlite.rs` | SQLite |
+//! | `sqlite_foreign_keys.rs` | SQLite's foreign key setting and checks |
 //! | `mariadb.rs` | MariaDB and MySQL |
 //! | `shared_driver_types.rs` | shared by all drivers: query results, errors and quoting |
 //! | `url.rs` | the options and the password in a URL |
@@ -13,8 +15,10 @@
 mod libpq_options;
 mod mariadb;
 mod postgres;
+mod postgres_session;
 mod shared_driver_types;
 mod sqlite;
+mod sqlite_foreign_keys;
 mod url;
 
 use std::path::PathBuf;
@@ -83,9 +87,9 @@ impl DatabaseAddress {
     /// Returns [`DatabaseError::Connect`] if the connection fails.
     pub(crate) async fn connect(&self, mark: &RunnerTag) -> Result<DatabaseConnection, DatabaseError> {
         Ok(match self {
-            Self::Postgres { url, display_name } => {
-                DatabaseConnection::Postgres(PostgresConnection::connect(url, display_name, mark).await?)
-            }
+            Self::Postgres { url, display_name } => DatabaseConnection::Postgres(Box::new(
+                Box::pin(PostgresConnection::connect(url, display_name, mark)).await?,
+            )),
             Self::Mariadb { url, display_name } => DatabaseConnection::Mariadb(Box::new(
                 MariadbConnection::connect(url, display_name, mark).await?,
             )),
@@ -99,7 +103,7 @@ impl DatabaseAddress {
 /// A connection to a database of any supported kind.
 #[derive(Debug)]
 pub(crate) enum DatabaseConnection {
-    Postgres(PostgresConnection),
+    Postgres(Box<PostgresConnection>),
     Mariadb(Box<MariadbConnection>),
     Sqlite(SqliteConnection),
 }
@@ -124,7 +128,8 @@ impl DatabaseConnection {
     pub(crate) async fn run_script(&mut self, sql: &str) -> Result<(), DatabaseError> {
         match self {
             Self::Mariadb(mariadb) => mariadb.run_script(sql).await,
-            Self::Postgres(_) | Self::Sqlite(_) => self.run(sql).await.map(drop),
+            Self::Postgres(postgres) => postgres.run_script(sql).await,
+            Self::Sqlite(sqlite) => sqlite.run_script(sql).await,
         }
     }
 
@@ -183,7 +188,7 @@ impl DatabaseConnection {
     /// Returns [`DatabaseError`] if the database rejects the statement, or if the connection fails.
     pub(crate) async fn run_outside_transaction(&mut self, sql: &str) -> Result<(), DatabaseError> {
         match self {
-            Self::Postgres(postgres) => postgres.run_outside_transaction(sql).await,
+            Self::Postgres(postgres) => postgres.send(sql, true).await.map(drop),
             Self::Mariadb(mariadb) => mariadb.run_outside_transaction(sql).await,
             Self::Sqlite(sqlite) => sqlite.run(sql).await.map(drop),
         }
@@ -245,13 +250,50 @@ impl DatabaseConnection {
         }))
     }
 
-    /// Returns the statement that starts a write transaction.
-    pub(crate) fn begin_transaction_sql(&self) -> &'static str {
+    /// Starts a write transaction for `script`. `preamble` has the settings that must precede its first query.
+    pub(crate) async fn begin(&mut self, preamble: &str, script: &str) -> Result<(), DatabaseError> {
         match self {
-            Self::Postgres(_) => "BEGIN",
-            Self::Mariadb(_) => "START TRANSACTION",
+            Self::Postgres(postgres) => postgres.begin(preamble, script).await,
+            Self::Mariadb(mariadb) => mariadb.run_script(&format!("{preamble}\n; START TRANSACTION")).await,
             // Without IMMEDIATE, a transaction that reads first fails if another connection writes.
-            Self::Sqlite(_) => "BEGIN IMMEDIATE",
+            Self::Sqlite(sqlite) => sqlite.run("BEGIN IMMEDIATE").await.map(drop),
+        }
+    }
+
+    /// Executes the runner's own SQL in the open transaction, whichever role a script has selected in PostgreSQL.
+    pub(crate) async fn run_as_runner(&mut self, sql: &str) -> Result<QueryResult, DatabaseError> {
+        match self {
+            Self::Postgres(postgres) => postgres.run_as_runner(sql).await,
+            Self::Mariadb(_) | Self::Sqlite(_) => self.run(sql).await,
+        }
+    }
+
+    pub(crate) async fn commit(&mut self) -> Result<(), DatabaseError> {
+        match self {
+            Self::Postgres(postgres) => postgres.commit().await,
+            Self::Mariadb(_) | Self::Sqlite(_) => self.run("COMMIT").await.map(drop),
+        }
+    }
+
+    pub(crate) async fn rollback(&mut self) -> Result<(), DatabaseError> {
+        match self {
+            Self::Postgres(postgres) => postgres.rollback().await,
+            Self::Mariadb(mariadb) => mariadb.run("ROLLBACK; UNLOCK TABLES").await.map(drop),
+            Self::Sqlite(sqlite) => sqlite.run("ROLLBACK").await.map(drop),
+        }
+    }
+
+    /// Returns whether each transaction may run in another session, which other clients use too.
+    pub(crate) fn is_pooled(&self) -> bool {
+        matches!(self, Self::Postgres(postgres) if postgres.session.is_pooled)
+    }
+
+    /// Releases the locks of the session, so that they do not block the connection that replaces this one.
+    pub(crate) async fn end_session(&mut self) {
+        match self {
+            Self::Postgres(postgres) => postgres.close().await,
+            Self::Mariadb(mariadb) => mariadb.release_locks().await,
+            Self::Sqlite(sqlite) => sqlite.close(),
         }
     }
 

@@ -10,7 +10,7 @@ use tokio::{
     time::{Instant, sleep, timeout},
 };
 use tokio_postgres::{
-    AsyncMessage, Client, Connection, NoTls, SimpleQueryMessage,
+    AsyncMessage, Client, Config, Connection, NoTls, SimpleQueryMessage,
     config::Host,
     error::{DbError, ErrorPosition, Severity, SqlState},
 };
@@ -19,6 +19,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::{
     libpq_options::PgConnectOptions,
+    postgres_session::Session,
     shared_driver_types::{DatabaseError, QueryResult, RunnerTag, print_server_warning, quote_literal},
 };
 use crate::sql_splitter::HISTORY_TABLE;
@@ -31,9 +32,14 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// The idle time before the first TCP keepalive probe. The probe interval and the TCP user timeout derive from it.
 const TCP_KEEPALIVE: Duration = Duration::from_secs(30);
 
+/// The comment that follows the tag of a runner behind a pooler.
+const POOLED_MARKER: &str = "/* pooled */\n";
+
 /// A connection to PostgreSQL.
 pub(crate) struct PostgresConnection {
-    client: Client,
+    /// `None` after closing.
+    client: Option<Client>,
+    pub(crate) session: Session,
     /// The task that drives the connection. Its result holds the reason for a disconnect. `None` once that reason was
     /// reported.
     connection_task: Option<JoinHandle<Result<(), tokio_postgres::Error>>>,
@@ -54,8 +60,31 @@ impl PostgresConnection {
         display_name: &str,
         tag: &RunnerTag,
     ) -> Result<Self, DatabaseError> {
-        let PgConnectOptions { mut config, tls, search_path, .. } = PgConnectOptions::parse(url)
+        let options = PgConnectOptions::parse(url)
             .map_err(|reason| DatabaseError::connect_failed(display_name, reason))?;
+        let opened = Self::open(options.config.clone(), &options, display_name, tag).await;
+        let rejects_options =
+            options.config.get_options().is_some() && opened.as_ref().is_err_and(is_unsupported_startup);
+        let mut postgres = if rejects_options {
+            Self::open(options.pooler_config.clone(), &options, display_name, tag).await?
+        } else {
+            opened?
+        };
+
+        // A session has the runner's name as its default only if the runner's own startup message created it.
+        let name =
+            postgres.run_message("SELECT reset_val FROM pg_settings WHERE name = 'application_name'").await?;
+        postgres.session.is_pooled = rejects_options || name.rows != [[Some(tag.to_text(false))]];
+        postgres.init_session(options.settings()).await?;
+        Ok(postgres)
+    }
+
+    async fn open(
+        mut config: Config,
+        options: &PgConnectOptions,
+        display_name: &str,
+        tag: &RunnerTag,
+    ) -> Result<Self, DatabaseError> {
         if config.get_password().is_none()
             && let Ok(password) = env::var("PGPASSWORD")
         {
@@ -83,7 +112,9 @@ impl PostgresConnection {
             (client, tokio::spawn(drive_connection(driver, display_name.to_owned())))
         } else {
             let tls = MakeRustlsConnect::new(
-                tls.build_client_config()
+                options
+                    .tls
+                    .build_client_config()
                     .map_err(|error| DatabaseError::connect_failed(display_name, error))?,
             );
             let (client, driver) = config
@@ -92,27 +123,37 @@ impl PostgresConnection {
                 .map_err(|error| DatabaseError::connect_failed(display_name, error))?;
             (client, tokio::spawn(drive_connection(driver, display_name.to_owned())))
         };
-        let mut postgres = Self {
-            client,
+        Ok(Self {
+            client: Some(client),
+            session: Session::default(),
             connection_task: Some(driver),
             tag: tag.clone(),
-            url_sets_schema: search_path.is_some(),
-        };
-        postgres.run("SET standard_conforming_strings = on; SET client_min_messages = warning").await?;
-        Ok(postgres)
+            url_sets_schema: options.search_path.is_some(),
+        })
     }
 
-    pub(super) async fn run(&mut self, sql: &str) -> Result<QueryResult, DatabaseError> {
-        self.run_tagged(&format!("{} {sql}", self.tag.to_sql_comment(false))).await
+    pub(super) async fn close(&mut self) {
+        self.client = None;
+        if let Some(driver) = self.connection_task.take() {
+            let _ignored = timeout(POLL_INTERVAL, driver).await;
+        }
     }
 
-    pub(super) async fn run_outside_transaction(&mut self, sql: &str) -> Result<(), DatabaseError> {
-        self.run_tagged(&format!("{} {sql}", self.tag.to_sql_comment(true))).await.map(drop)
+    /// Sends `sql` as one message, with the runner's tag.
+    pub(super) async fn send(
+        &mut self,
+        sql: &str,
+        is_standalone: bool,
+    ) -> Result<QueryResult, DatabaseError> {
+        let marker = if self.session.is_pooled { POOLED_MARKER } else { "" };
+        self.run_message(&format!("{} {marker}{sql}", self.tag.to_sql_comment(is_standalone))).await
     }
 
-    async fn run_tagged(&mut self, sql: &str) -> Result<QueryResult, DatabaseError> {
+    async fn run_message(&mut self, sql: &str) -> Result<QueryResult, DatabaseError> {
+        let client =
+            self.client.as_ref().ok_or_else(|| DatabaseError::ConnectionLost("it is closed".into()))?;
         let mut response = QueryResult::default();
-        let messages = match self.client.simple_query(sql).await {
+        let messages = match client.simple_query(sql).await {
             Err(closed) if closed.is_closed() => return Err(self.connection_lost_error(closed).await),
             result => result.map_err(|error| convert_error(error, sql))?,
         };
@@ -234,7 +275,11 @@ impl PostgresConnection {
             } else {
                 let (tag, sql) = query.strip_prefix("/* ")?.split_once(" */ ")?;
                 match (&*state, self.tag.predecessor_is_standalone(tag, includes_other_clusters)?) {
-                    ("active", true) => SessionActivity::Standalone(Some(sql.to_owned())),
+                    ("active", true) => {
+                        SessionActivity::Standalone(Some(sql.trim_start_matches(POOLED_MARKER).to_owned()))
+                    }
+                    // The session is back in the pool, where another client may get it at any time.
+                    ("idle", _) if sql.starts_with(POOLED_MARKER) => return None,
                     ("idle", _) => SessionActivity::Idle,
                     _ => SessionActivity::Other,
                 }
@@ -274,6 +319,13 @@ impl PostgresConnection {
             )
         })
     }
+}
+
+/// Returns whether a connection failed in the way in which a pooler rejects a startup parameter.
+fn is_unsupported_startup(error: &DatabaseError) -> bool {
+    let DatabaseError::Connect { source, .. } = error else { return false };
+    let code = source.downcast_ref().and_then(tokio_postgres::Error::code);
+    matches!(code, Some(&SqlState::PROTOCOL_VIOLATION | &SqlState::FEATURE_NOT_SUPPORTED))
 }
 
 /// Performs the I/O of a connection until it closes, and prints the server's warnings.

@@ -9,6 +9,7 @@ use sequor_cli_common::{
 };
 
 use super::url::ESCAPES;
+use crate::sql_splitter::SqlError;
 
 /// Quotes `text` as a string literal of standard SQL.
 pub(crate) fn quote_literal(text: &str) -> String {
@@ -62,6 +63,12 @@ pub(crate) enum DatabaseError {
 impl DatabaseError {
     pub(super) fn connect_failed(database: &str, source: impl Into<Box<dyn Error + Send + Sync>>) -> Self {
         Self::Connect { database: database.to_owned(), source: source.into() }
+    }
+}
+
+impl From<SqlError> for DatabaseError {
+    fn from(error: SqlError) -> Self {
+        Self::Rejected(error.to_string())
     }
 }
 

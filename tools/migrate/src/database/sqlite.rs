@@ -6,7 +6,10 @@ use std::{os::unix::fs::MetadataExt as _, path::Path, time::Duration};
 use rusqlite::{Connection, ErrorCode, fallible_iterator::FallibleIterator as _, types::ValueRef};
 use tokio::task::spawn_blocking;
 
-use super::shared_driver_types::{DatabaseError, QueryResult};
+use super::{
+    shared_driver_types::{DatabaseError, QueryResult},
+    sqlite_foreign_keys,
+};
 
 /// How long to wait for another writer.
 const BUSY_TIMEOUT: Duration = Duration::from_secs(10);
@@ -14,8 +17,10 @@ const BUSY_TIMEOUT: Duration = Duration::from_secs(10);
 /// A connection to an SQLite file.
 #[derive(Debug)]
 pub(crate) struct SqliteConnection {
-    /// `None` while a statement runs on the blocking thread.
+    /// `None` while a statement runs on the blocking thread, and after closing.
     connection: Option<Connection>,
+    /// The value that the script has assigned to `PRAGMA foreign_keys`.
+    foreign_keys: Option<bool>,
     /// The file's inode number, or 0 if the file does not exist.
     pub(crate) inode: u64,
 }
@@ -31,8 +36,7 @@ impl SqliteConnection {
                 Connection::open(file)?
             };
             connection.busy_timeout(BUSY_TIMEOUT)?;
-            // With foreign keys enabled, recreating a table under its old name would delete the rows that reference it.
-            // So references are checked at the end of each transaction instead.
+            // The bundled library has another default than the shell: see `sqlite_foreign_keys.rs`.
             connection.pragma_update(None, "foreign_keys", false)?;
             // On macOS, a commit survives a power failure only with `F_FULLFSYNC`. Other systems ignore this setting.
             connection.pragma_update(None, "fullfsync", true)?;
@@ -40,26 +44,51 @@ impl SqliteConnection {
         };
         let connection =
             open().map_err(|error| DatabaseError::connect_failed(&file.display().to_string(), error))?;
-        Ok(Self { connection: Some(connection), inode: file.metadata().map_or(0, |file| file.ino()) })
+        Ok(Self {
+            connection: Some(connection),
+            foreign_keys: None,
+            inode: file.metadata().map_or(0, |file| file.ino()),
+        })
     }
 
     pub(super) async fn run(&mut self, sql: &str) -> Result<QueryResult, DatabaseError> {
-        let connection = self.connection.take();
         let sql = sql.to_owned();
-        let connection = connection
-            .ok_or_else(|| DatabaseError::ConnectionLost("an earlier statement panicked".into()))?;
+        self.on_blocking_thread(move |connection| Ok(run(connection, &sql)?)).await
+    }
+
+    pub(super) async fn run_script(&mut self, sql: &str) -> Result<(), DatabaseError> {
+        let sql = sql.to_owned();
+        let setting = self.foreign_keys;
+        self.foreign_keys = self
+            .on_blocking_thread(move |connection| sqlite_foreign_keys::run_script(connection, &sql, setting))
+            .await?;
+        Ok(())
+    }
+
+    pub(super) fn close(&mut self) {
+        self.connection = None;
+    }
+
+    async fn on_blocking_thread<T: Send + 'static>(
+        &mut self,
+        work: impl FnOnce(&Connection) -> Result<T, DatabaseError> + Send + 'static,
+    ) -> Result<T, DatabaseError> {
+        let connection = self
+            .connection
+            .take()
+            .ok_or_else(|| DatabaseError::ConnectionLost("the file is closed".into()))?;
         let task = spawn_blocking(move || {
-            let response = run(&connection, &sql);
+            let response = work(&connection);
             (connection, response)
         });
         let (connection, response) =
             task.await.map_err(|error| DatabaseError::ConnectionLost(error.into()))?;
         self.connection = Some(connection);
-        response.map_err(|error| convert_error(&error))
+        response
     }
 }
 
-fn run(connection: &Connection, sql: &str) -> Result<QueryResult, rusqlite::Error> {
+pub(super) fn run(connection: &Connection, sql: &str) -> Result<QueryResult, rusqlite::Error> {
     let mut response = QueryResult::default();
     let mut batch = rusqlite::Batch::new(connection, sql);
     while let Some(mut statement) = batch.next()? {
@@ -83,9 +112,11 @@ fn run(connection: &Connection, sql: &str) -> Result<QueryResult, rusqlite::Erro
     Ok(response)
 }
 
-fn convert_error(error: &rusqlite::Error) -> DatabaseError {
-    match error.sqlite_error_code() {
-        Some(ErrorCode::DatabaseBusy | ErrorCode::DatabaseLocked) => DatabaseError::Locked(error.to_string()),
-        _ => DatabaseError::Rejected(error.to_string()),
+impl From<rusqlite::Error> for DatabaseError {
+    fn from(error: rusqlite::Error) -> Self {
+        match error.sqlite_error_code() {
+            Some(ErrorCode::DatabaseBusy | ErrorCode::DatabaseLocked) => Self::Locked(error.to_string()),
+            _ => Self::Rejected(error.to_string()),
+        }
     }
 }

@@ -4,7 +4,10 @@
 //! A runner that resumes after a crash has a new connection, so it replays the script's session settings. A script is
 //! rejected if its later statements need other session state: a temporary table, or a variable that holds data.
 
-use super::{Dialect, OutcomeCheck, SqlError, Token, split_statements, unquoted_word};
+use super::{Dialect, OutcomeCheck, SqlError, Statement, Token, split_statements, unquoted_word};
+
+/// The keywords that start a compound statement.
+pub(super) const COMPOUND_KEYWORDS: [&str; 7] = ["BEGIN", "IF", "CASE", "LOOP", "WHILE", "REPEAT", "FOR"];
 
 /// A database object that has a definition, such as a table or a trigger.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -51,21 +54,23 @@ pub(super) fn standalone_outcome_check(tokens: &[Token]) -> Option<OutcomeCheck>
         }
         "ALTER" => Some(outcome_check_for_alter(tokens, &words)),
         "RENAME" if at(1) == "TABLE" => Some(outcome_check_for_tables(tokens, at(1), true)),
-        "ANALYZE" | "OPTIMIZE" | "CHECK" | "REPAIR" | "FLUSH" | "GRANT" => Some(OutcomeCheck::Idempotent),
-        // CALL and REVOKE are not atomic: changes made before an error are kept.
-        "CALL" | "REVOKE" => Some(OutcomeCheck::NonAtomic),
+        "ANALYZE" | "OPTIMIZE" | "CHECK" | "REPAIR" | "FLUSH" | "GRANT" | "UNLOCK" => {
+            Some(OutcomeCheck::Idempotent)
+        }
+        // These statements are not atomic: changes made before an error are kept.
+        "CALL" | "REVOKE" | "LOCK" => Some(OutcomeCheck::NonAtomic),
+        word if COMPOUND_KEYWORDS.contains(&word) => Some(OutcomeCheck::NonAtomic),
         // Other statements cannot be verified or safely repeated. For example, repeating TRUNCATE could delete rows
         // that were written in the meantime.
         _ => Some(OutcomeCheck::Unverifiable),
     }
 }
 
-/// Returns whether a statement controls when other statements commit, or would lock the runner out of its history
-/// table.
+/// Returns whether a statement controls when other statements commit.
 pub(super) fn controls_transactions(tokens: &[Token]) -> bool {
     let has = |wanted| tokens.iter().any(|token| unquoted_word(token) == wanted);
-    matches!(unquoted_word(&tokens[0]), "LOCK" | "UNLOCK" | "XA")
-        || (unquoted_word(&tokens[0]) == "SET" && has("AUTOCOMMIT"))
+    unquoted_word(&tokens[0]) == "XA"
+        || (unquoted_word(&tokens[0]) == "SET" && (has("AUTOCOMMIT") || has("COMPLETION_TYPE")))
 }
 
 /// Returns the position and the kind of the first object keyword in a statement.
@@ -221,7 +226,7 @@ impl SessionState {
 }
 
 /// Returns the name at token `at` in uppercase, with a leading `@` for a user variable.
-fn uppercase_name_at(tokens: &[Token], at: usize) -> Option<String> {
+pub(super) fn uppercase_name_at(tokens: &[Token], at: usize) -> Option<String> {
     let (Token::Word(name) | Token::Quoted(name)) = &tokens[at] else { return None };
     let is_sign = |back: usize| at >= back && tokens[at - back] == Token::Symbol(b'@');
     let mark = if is_sign(1) && !is_sign(2) { "@" } else { "" };
@@ -230,8 +235,79 @@ fn uppercase_name_at(tokens: &[Token], at: usize) -> Option<String> {
 
 /// Returns whether this statement changes a session setting, which a runner must replay when it resumes on a new
 /// connection.
-pub(super) fn is_session_setting(tokens: &[Token]) -> bool {
-    matches!(unquoted_word(&tokens[0]), "SET" | "USE" | "PREPARE" | "DEALLOCATE")
+pub(super) fn is_session_setting(statement: &Statement<'_>) -> bool {
+    match (statement.word(0), statement.word(1)) {
+        ("SET", "TRANSACTION" | "GLOBAL" | "STATEMENT" | "PASSWORD" | "DEFAULT" | "INSERT_ID") => false,
+        (first, _) => matches!(first, "SET" | "USE" | "PREPARE" | "DEALLOCATE"),
+    }
+}
+
+/// Returns the token positions of the user variables and prepared statements that a statement may assign.
+pub(super) fn assignment_targets(statement: &Statement<'_>) -> Vec<usize> {
+    if statement.dialect != Dialect::Mariadb || matches!(statement.word(0), "CREATE" | "ALTER") {
+        return Vec::new();
+    }
+
+    let tokens = &statement.tokens;
+    let is_symbol = |at: usize, symbol| tokens.get(at) == Some(&Token::Symbol(symbol));
+    let mut targets = Vec::new();
+    for at in 1..tokens.len() {
+        let is_variable = at >= 2 && is_symbol(at - 1, b'@') && !is_symbol(at - 2, b'@');
+        let is_assigned = is_variable
+            && (statement.word(0) == "CALL"
+                || is_symbol(at + 1, b':')
+                || matches!(statement.word(at - 2), "SET" | "INTO")
+                || (is_symbol(at - 2, b',')
+                    && (is_symbol(at + 1, b'=') || targets.last().is_some_and(|last| last + 3 == at))));
+        if is_assigned || (at == 1 && statement.word(0) == "PREPARE") {
+            targets.push(at);
+        }
+    }
+    targets
+}
+
+/// Returns whether a statement changes a setting that is fixed once a transaction has started.
+pub(super) fn must_precede_transaction(statement: &Statement<'_>) -> bool {
+    let settings = [
+        "TRANSACTION",
+        "TX_ISOLATION",
+        "TRANSACTION_ISOLATION",
+        "SQL_LOG_BIN",
+        "BINLOG_FORMAT",
+        "GTID_DOMAIN_ID",
+        "SKIP_REPLICATION",
+        "WSREP_ON",
+    ];
+    let is_assigned = |at: usize| {
+        uppercase_name_at(&statement.tokens, at).is_some_and(|name| settings.contains(&&*name))
+            && (matches!(statement.word(at + 1), "ISOLATION" | "READ")
+                || matches!(statement.tokens.get(at + 1), Some(Token::Symbol(b'=' | b':'))))
+    };
+    statement.word(0) == "SET" && (1..statement.tokens.len()).any(is_assigned)
+}
+
+/// Splits a part into the settings that must precede its transaction, and the other statements.
+///
+/// # Errors
+/// Returns [`SqlError::UnterminatedComment`] if a block comment has no end.
+pub(crate) fn split_preamble(sql: &str) -> Result<(String, String), SqlError> {
+    let statements = split_statements(sql, Dialect::Mariadb)?;
+    let last = statements.iter().take_while(|statement| must_precede_transaction(statement)).last();
+    let (preamble, body) = sql.split_at(last.map_or(0, |last| last.offset + last.text.len()));
+    Ok((preamble.to_owned(), body.to_owned()))
+}
+
+/// Returns the statements of a standalone part. Only a part that starts with `LOCK TABLES` has several.
+///
+/// # Errors
+/// Returns [`SqlError::UnterminatedComment`] if a block comment has no end.
+pub(crate) fn split_standalone_part(sql: &str) -> Result<Vec<&str>, SqlError> {
+    let statements = split_statements(sql, Dialect::Mariadb)?;
+    if statements.first().is_none_or(|first| first.word(0) != "LOCK") {
+        return Ok(vec![sql]);
+    }
+    // A script may leave the unlocking to the end of its session.
+    Ok(statements.iter().map(|statement| statement.text).chain(["UNLOCK TABLES"]).collect())
 }
 
 /// Returns all names and keywords in `sql`, in uppercase, and the number of statements.
@@ -300,8 +376,7 @@ mod tests {
         let all = split_parts(script).unwrap();
         assert_eq!(all.len(), 3, "{all:?}");
         assert_eq!(all[2], ScriptPart::Transactional("DELETE FROM a".into()));
-        assert!(split_parts("LOCK TABLES a WRITE").is_err() && split_parts("SET autocommit = 0").is_err());
-        assert!(split_parts("DELIMITER //\nSELECT 1 //").unwrap_err().to_string().contains("DELIMITER"));
+        assert!(split_parts("SET autocommit = 0").is_err());
     }
 
     #[test]

@@ -6,9 +6,22 @@
 //! database if the runner did not see them finish.
 
 pub(crate) mod mariadb;
-mod postgres;
+pub(crate) mod postgres;
+mod session_state;
+pub(crate) mod sqlite;
+mod statement;
 
 use std::ops::Range;
+
+pub(crate) use self::{
+    session_state::{changes_session, check_resumable, session_setting_statements},
+    statement::{Statement, split_statements},
+};
+
+/// Joins statements. The semicolon has its own line, because a statement's last line may end with a comment.
+pub(crate) const STATEMENT_SEPARATOR: &str = "\n;\n";
+
+const READ_ONLY_ADVICE: &str = "the runner must write its history in the same transaction. Remove it";
 
 /// The history table, in which the runner records applied scripts. Scripts must not reference it.
 pub(crate) const HISTORY_TABLE: &str = "sequor_migrations";
@@ -55,7 +68,7 @@ pub(crate) enum SqlError {
     /// The script controls transactions in another way than with pairs of `BEGIN` and `COMMIT`.
     #[error(
         "line {line} has {word}, but a script can control transactions only with pairs of plain BEGIN and COMMIT. \
-         Remove that statement, or complete the pair"
+         Remove that statement, or complete the pair. For an isolation level, use SET TRANSACTION"
     )]
     TransactionControl {
         /// The 1-based line number.
@@ -95,15 +108,6 @@ pub(crate) enum SqlError {
         /// The 1-based line number.
         line: usize,
     },
-    /// The script uses the `DELIMITER` command of the `mysql` client.
-    #[error(
-        "line {line} has DELIMITER, which only the mysql client supports: remove it, and end each statement with a \
-         semicolon; the runner detects the end of a routine body"
-    )]
-    Delimiter {
-        /// The 1-based line number.
-        line: usize,
-    },
     /// The script references the runner's history table.
     #[error(
         "line {line} references {HISTORY_TABLE}, the runner's history table: remove the statement. A database \
@@ -113,16 +117,13 @@ pub(crate) enum SqlError {
         /// The 1-based line number.
         line: usize,
     },
-    /// An earlier session setting would not apply to a standalone statement.
-    #[error(
-        "the statement on line {line} cannot run in a transaction, so the earlier setting {name} does not apply to \
-         it: remove the setting, and qualify each name with its schema"
-    )]
-    SettingNotApplied {
-        /// The 1-based line number.
-        line: usize,
-        /// The name of the setting.
-        name: String,
+    /// The runner cannot give a statement the effect that it has in the database's shell.
+    #[error("cannot run `{statement}`: {advice}")]
+    Unsupported {
+        /// The start of the statement.
+        statement: String,
+        /// The reason, and what to do.
+        advice: String,
     },
     /// A statement depends on session state that would be lost if another runner resumed after a crash.
     #[error(
@@ -176,17 +177,16 @@ fn unquoted_word(token: &Token) -> &str {
     }
 }
 
-/// A statement with its line number and its tokens.
-struct Statement<'a> {
-    text: &'a str,
-    /// The byte offset of `text` in the script.
-    offset: usize,
-    line_number: usize,
-    tokens: Vec<Token>,
+/// Returns the text of a word or a quoted identifier, or an empty string for any other token.
+fn identifier_text(token: &Token) -> &str {
+    match token {
+        Token::Word(name) | Token::Quoted(name) => name,
+        Token::Value | Token::Symbol(_) => "",
+    }
 }
 
 /// Splits a script into parts. A `COMMIT` ends a part. With `no_transaction`, each statement that is not between
-/// `BEGIN` and `COMMIT` is a part of its own.
+/// `BEGIN` and `COMMIT` is a part of its own, except in SQLite, where all standalone statements are recognized.
 ///
 /// # Errors
 /// Returns [`SqlError`] if the script cannot be run as written.
@@ -201,12 +201,18 @@ pub(crate) fn split_script(
     // The line of a BEGIN whose COMMIT is still to come.
     let mut begin_line = None;
     let mut is_part_open = false;
-    for Statement { text, line_number: line, tokens, .. } in split_statements(script, dialect)? {
+    let mut pragmas = sqlite::PragmaTracker::default();
+    // MariaDB's LOCK TABLES excludes the runner from its history, so one part lasts until UNLOCK TABLES.
+    let mut has_table_locks = false;
+    let mut is_in_preamble = false;
+    for statement in split_statements(script, dialect)? {
+        let Statement { text, line_number: line, ref tokens, .. } = statement;
         let words: Vec<_> = tokens.iter().take(4).map(unquoted_word).collect();
         let words = words.strip_suffix(&["TRANSACTION"]).or(words.strip_suffix(&["WORK"])).unwrap_or(&words);
         match (words, begin_line) {
             (["BEGIN" | "START"] | ["BEGIN", "DEFERRED" | "IMMEDIATE" | "EXCLUSIVE"], None) => {
                 begin_line = Some(line);
+                has_table_locks = false;
                 continue;
             }
             (["COMMIT" | "END"], Some(_)) => {
@@ -214,17 +220,23 @@ pub(crate) fn split_script(
                 is_part_open = false;
                 continue;
             }
-            _ => check_statement(&tokens, line, dialect)?,
+            _ => check_statement(&statement, script)?,
+        }
+        if dialect == Dialect::Sqlite && !pragmas.track_statement(&statement, begin_line.is_some())? {
+            continue;
         }
 
-        let no_transaction = no_transaction && begin_line.is_none();
+        let is_preamble = dialect == Dialect::Mariadb
+            && begin_line.is_none()
+            && mariadb::must_precede_transaction(&statement);
+        is_part_open &= !is_preamble || is_in_preamble;
+        is_in_preamble = is_preamble;
+
+        let no_transaction = no_transaction && begin_line.is_none() && dialect != Dialect::Sqlite;
         let standalone = match dialect {
-            Dialect::Postgres => postgres::standalone_outcome_check(&tokens, no_transaction),
-            Dialect::Mariadb => mariadb::standalone_outcome_check(&tokens),
-            Dialect::Sqlite => {
-                matches!((words, no_transaction), (["VACUUM", ..], _) | (["PRAGMA", ..], true))
-                    .then_some(OutcomeCheck::Idempotent)
-            }
+            Dialect::Postgres => postgres::standalone_outcome_check(tokens, no_transaction),
+            Dialect::Mariadb => mariadb::standalone_outcome_check(tokens),
+            Dialect::Sqlite => sqlite::standalone_outcome_check(&statement),
         };
         let is_standalone = standalone.is_some();
         // MariaDB allows such a statement, and commits implicitly.
@@ -233,36 +245,76 @@ pub(crate) fn split_script(
         }
 
         match (standalone, parts.last_mut()) {
+            (_, Some(ScriptPart::Standalone(last, _))) if has_table_locks => {
+                last.extend([STATEMENT_SEPARATOR, text])
+            }
             (Some(check), _) => parts.push(ScriptPart::Standalone(text.to_owned(), check)),
             (None, Some(ScriptPart::Transactional(last))) if is_part_open => {
-                // Put the semicolon on its own line, because the statement's last line may end with a comment.
-                last.push_str("\n;\n");
-                last.push_str(text);
+                last.extend([STATEMENT_SEPARATOR, text]);
             }
             (None, _) => parts.push(ScriptPart::Transactional(text.to_owned())),
         }
-        is_part_open = !no_transaction;
+        is_part_open = !no_transaction || (is_preamble && statement.word(1) == "TRANSACTION");
+        if dialect == Dialect::Mariadb && matches!(statement.word(0), "LOCK" | "UNLOCK") {
+            has_table_locks = statement.word(0) == "LOCK";
+        }
 
         match dialect {
-            Dialect::Mariadb => mariadb_session.track_statement(&tokens, parts.len(), line)?,
+            Dialect::Mariadb => mariadb_session.track_statement(tokens, parts.len(), line)?,
             Dialect::Postgres => {
-                postgres_session.track_statement(&tokens, is_standalone, parts.len(), line)?;
+                let is_implicit_transaction = begin_line.is_none() && !no_transaction;
+                postgres_session.track_statement(
+                    &statement,
+                    is_standalone,
+                    is_implicit_transaction,
+                    parts.len(),
+                )?;
             }
             Dialect::Sqlite => {}
         }
     }
 
-    match begin_line {
-        Some(line) => Err(SqlError::TransactionControl { line, word: "BEGIN".to_owned() }),
-        None => Ok(parts),
+    if let Some(line) = begin_line {
+        return Err(SqlError::TransactionControl { line, word: "BEGIN".to_owned() });
+    }
+    if parts.len() > 1 {
+        session_state::check_part_boundaries(&parts, dialect)?;
+    }
+    pragmas.missing_vacuum.map_or(Ok(parts), Err)
+}
+
+/// Returns whether a `SET` changes the meaning of backslashes in the `rest` of the script, which is already split.
+fn changes_string_syntax(statement: &Statement<'_>, rest: &str) -> bool {
+    let text = statement.token_texts().concat().replace('\'', "").to_uppercase();
+    if statement.has("STANDARD_CONFORMING_STRINGS") {
+        ["OFF", "FALSE", "NO", "0"].iter().any(|value| text.ends_with(value)) && rest.contains('\\')
+    } else {
+        text.contains("NO_BACKSLASH_ESCAPES") && (rest.contains("\\'") || rest.contains("\\\""))
     }
 }
 
-/// Rejects a statement that the runner cannot send.
-fn check_statement(tokens: &[Token], line: usize, dialect: Dialect) -> Result<(), SqlError> {
-    let word = |at: usize| tokens.get(at).map_or("", unquoted_word);
+/// Rejects a statement of `script` that the runner cannot send.
+fn check_statement(statement: &Statement<'_>, script: &str) -> Result<(), SqlError> {
+    let Statement { line_number: line, ref tokens, dialect, .. } = *statement;
+    let word = |at: usize| statement.word(at);
+    let advice = match (word(0), word(1)) {
+        ("SET", _) if statement.has("READ") && statement.has("ONLY") => Some(READ_ONLY_ADVICE),
+        ("SET", _) if changes_string_syntax(statement, &script[statement.offset..]) => Some(
+            "the runner supports only the default syntax of strings. Remove it, and adapt the backslashes",
+        ),
+        ("DISCARD", "ALL") | ("DELIMITER", _) => Some("the runner does not support it here. Remove it"),
+        ("END", block) if dialect == Dialect::Mariadb && mariadb::COMPOUND_KEYWORDS.contains(&block) => Some(
+            "a semicolon has already ended the compound statement. Select another terminator with DELIMITER",
+        ),
+        _ => None,
+    };
+    if let Some(advice) = advice {
+        return Err(statement.unsupported(advice));
+    }
+
     // In PostgreSQL, ABORT and END are synonyms of ROLLBACK and COMMIT. ROLLBACK TO a savepoint is allowed.
-    let is_txn_control = matches!(word(0), "BEGIN" | "COMMIT" | "ABORT" | "END")
+    let is_txn_control = matches!(word(0), "COMMIT" | "ABORT" | "END")
+        || (word(0) == "BEGIN" && word(2) != "ATOMIC")
         || matches!((word(0), word(1)), ("START" | "PREPARE", "TRANSACTION"))
         || (word(0) == "ROLLBACK" && !tokens.contains(&Token::Word("TO".into())));
     if is_txn_control || (dialect == Dialect::Mariadb && mariadb::controls_transactions(tokens)) {
@@ -272,9 +324,6 @@ fn check_statement(tokens: &[Token], line: usize, dialect: Dialect) -> Result<()
     let reads_stdin = word(0) == "COPY" && tokens.contains(&Token::Word("STDIN".into()));
     if reads_stdin || tokens[0] == Token::Symbol(b'\\') {
         return Err(SqlError::Psql { line });
-    }
-    if word(0) == "DELIMITER" {
-        return Err(SqlError::Delimiter { line });
     }
 
     let is_history_table = |token: &Token| match token {
@@ -299,111 +348,6 @@ pub(crate) fn statement_spans(script: &str, dialect: Dialect) -> Result<Vec<Rang
 /// Returns whether `text` has more than standard SQL comments and whitespace.
 pub(crate) fn has_statements(text: &str) -> bool {
     !split_statements(text, Dialect::Sqlite).is_ok_and(|statements| statements.is_empty())
-}
-
-/// Returns the statements in `parts` that change session settings. A runner that resumes after these parts must
-/// replay them first.
-pub(crate) fn session_setting_statements(parts: &[ScriptPart], dialect: Dialect) -> Vec<String> {
-    let mut all = Vec::new();
-    for part in parts {
-        let ScriptPart::Transactional(sql) = part else { continue };
-        let is_setting = |statement: &Statement<'_>| match dialect {
-            Dialect::Mariadb => mariadb::is_session_setting(&statement.tokens),
-            Dialect::Postgres => postgres::is_session_setting(&statement.tokens),
-            Dialect::Sqlite => false,
-        };
-        let found = split_statements(sql, dialect).unwrap_or_default();
-        all.extend(found.into_iter().filter(is_setting).map(|statement| statement.text.to_owned()));
-    }
-    all
-}
-
-/// Splits a script into statements, without their semicolons.
-fn split_statements(script: &str, dialect: Dialect) -> Result<Vec<Statement<'_>>, SqlError> {
-    let bytes = script.as_bytes();
-    let mut at = 0;
-    let mut all = Vec::new();
-    let mut tokens = Vec::new();
-    let mut begin = 0;
-    // Count lines incrementally: recounting from the start for each statement would take minutes for a long script.
-    let mut line = 1;
-    let mut counted = 0;
-
-    // The open BEGIN and CASE blocks in a trigger or function body, in which a semicolon does not end the statement.
-    let mut open: Vec<&str> = Vec::new();
-    while at < bytes.len() {
-        let (end, token) = next_token(script, at, dialect)?;
-        if let Some(token) = token {
-            if tokens.is_empty() {
-                begin = at;
-                line += script[counted..begin].matches('\n').count();
-                counted = begin;
-            }
-
-            let has_body = || {
-                let kind = ["TRIGGER", "FUNCTION", "PROCEDURE", "EVENT"].map(|word| Token::Word(word.into()));
-                // In MariaDB, a DEFINER clause can precede the keyword.
-                let begin = if dialect == Dialect::Mariadb { 12 } else { 6 };
-                tokens.iter().take(begin).any(|token| kind.contains(token))
-            };
-
-            // `END IF` and similar keywords close kinds of block that `open` does not track.
-            let ends_other = || {
-                let next = script[end..].trim_start().split(|ch: char| !ch.is_alphanumeric()).next();
-                let next = next.unwrap_or_default().to_ascii_uppercase();
-                dialect == Dialect::Mariadb && matches!(&*next, "IF" | "LOOP" | "WHILE" | "REPEAT" | "FOR")
-            };
-
-            match &token {
-                Token::Word(word) if word == "BEGIN" && !tokens.is_empty() && has_body() => {
-                    open.push("BEGIN");
-                }
-                Token::Word(word)
-                    if word == "CASE"
-                        && !open.is_empty()
-                        && tokens.last() != Some(&Token::Word("END".into())) =>
-                {
-                    open.push("CASE");
-                }
-                // A column can be named END too, so END closes a body only at the start of a statement.
-                Token::Word(word)
-                    if word == "END"
-                        && !ends_other()
-                        && (open.last() == Some(&"CASE") || tokens.last() == Some(&Token::Symbol(b';'))) =>
-                {
-                    open.pop();
-                }
-                _ => {}
-            }
-
-            if token == Token::Symbol(b';') && open.is_empty() {
-                push_statement(&mut all, &script[begin..at], begin, line, &mut tokens);
-            } else {
-                tokens.push(token);
-            }
-        }
-        at = end;
-    }
-
-    push_statement(&mut all, &script[begin..], begin, line, &mut tokens);
-    Ok(all)
-}
-
-fn push_statement<'a>(
-    all: &mut Vec<Statement<'a>>,
-    text: &'a str,
-    offset: usize,
-    line_number: usize,
-    tokens: &mut Vec<Token>,
-) {
-    let mut tokens = std::mem::take(tokens);
-    // Drop the marker of an executable comment: it is not part of the statement.
-    if tokens.first() == Some(&Token::Symbol(b'!')) {
-        tokens.remove(0);
-    }
-    if !tokens.is_empty() && tokens != [Token::Symbol(b';')] {
-        all.push(Statement { text: text.trim_end(), offset, line_number, tokens });
-    }
 }
 
 /// Returns the 1-based line number of the byte offset `at`.

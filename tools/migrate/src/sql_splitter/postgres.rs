@@ -1,12 +1,21 @@
 //! Classifies statements for PostgreSQL, which rejects some statements in a transaction, and keeps session state such
 //! as settings.
 //!
-//! Each part of a script has its own transaction, and behind a pooler possibly its own connection. So the runner
-//! replays the script's settings in each later transaction. A standalone statement has no transaction, so a script is
-//! rejected if an earlier setting would change that statement's meaning. A script is also rejected if a later part
-//! needs a temporary table, which a runner that resumes after a crash would not have.
+//! Behind a pooler, each part of a script may have its own connection. So the runner replays the script's settings in
+//! each later transaction. A standalone statement has no transaction, so a script is rejected there if a setting should
+//! apply to such a statement. A script is always rejected if a later part needs a temporary table, which a runner that
+//! resumes after a crash would not have.
 
-use super::{OutcomeCheck, SqlError, Token, unquoted_word};
+use std::collections::BTreeSet;
+
+use super::{
+    Dialect, OutcomeCheck, STATEMENT_SEPARATOR, ScriptPart, SqlError, Statement, Token, identifier_text,
+    session_state::{names, statements_of, temporary_object},
+    split_statements, unquoted_word,
+};
+
+const SESSION_LOCK_FUNCTIONS: [&str; 4] =
+    ["PG_ADVISORY_LOCK", "PG_ADVISORY_LOCK_SHARED", "PG_TRY_ADVISORY_LOCK", "PG_TRY_ADVISORY_LOCK_SHARED"];
 
 /// Returns the outcome check for a statement that cannot run in a transaction, or `None` if it can.
 ///
@@ -78,8 +87,8 @@ fn name_after_keyword(tokens: &[Token], word: &str) -> Option<String> {
 /// The session state that a script has created so far.
 #[derive(Debug, Default)]
 pub(super) struct SessionState {
-    /// The settings that can change what a statement means.
-    settings: Vec<String>,
+    /// The error for a `SET LOCAL` without `BEGIN`, which is raised if a standalone statement ends its transaction.
+    local_setting: Option<SqlError>,
     /// Temporary tables and prepared statements, each with the part of the script that created it.
     temporary_objects: Vec<(String, usize)>,
 }
@@ -91,15 +100,26 @@ impl SessionState {
     /// Fails if the statement depends on session state that the runner cannot provide.
     pub(super) fn track_statement(
         &mut self,
-        tokens: &[Token],
+        statement: &Statement<'_>,
         is_standalone: bool,
+        is_implicit_transaction: bool,
         part: usize,
-        line: usize,
     ) -> Result<(), SqlError> {
-        if let Some(name) = self.settings.last().filter(|_| is_standalone) {
-            return Err(SqlError::SettingNotApplied { line, name: name.to_lowercase() });
+        if let Some(error) = self.local_setting.take_if(|_| is_standalone) {
+            return Err(error);
+        }
+        if is_implicit_transaction
+            && statement.starts_with(&["SET", "LOCAL"])
+            && !statement.word(2).ends_with("_TIMEOUT")
+            && can_change_outcome(&setting_name(statement))
+        {
+            let advice =
+                "a later statement cannot run in a transaction, so the setting would end early. Remove LOCAL";
+            self.local_setting = Some(statement.unsupported(advice));
         }
 
+        let tokens = &statement.tokens;
+        let line = statement.line_number;
         let names: Vec<&str> = tokens.iter().map(identifier_text).collect();
         let is_named = |created: &str| names.iter().any(|name| name.eq_ignore_ascii_case(created));
         let lost = self.temporary_objects.iter().find(|(created, since)| *since != part && is_named(created));
@@ -110,23 +130,6 @@ impl SessionState {
         let at = |number: usize| names.get(number).copied().unwrap_or("");
         let position = |word: &str| names.iter().position(|name| *name == word);
         match at(0) {
-            "RESET" => self.settings.retain(|set| at(1) != "ALL" && at(1) != set),
-            _ if is_session_setting(tokens) => {
-                let set = match (at(0), at(1)) {
-                    ("SET", "SESSION") if at(2) == "AUTHORIZATION" => at(2),
-                    ("SET", "SESSION") => at(2),
-                    ("SET", set) => set,
-                    _ => "search_path",
-                };
-                self.settings.retain(|known| known != set);
-
-                let is_harmless = set.ends_with("_TIMEOUT")
-                    || set.ends_with("WORK_MEM")
-                    || matches!(set, "CLIENT_MIN_MESSAGES" | "MAX_PARALLEL_MAINTENANCE_WORKERS");
-                if !is_harmless && names.last() != Some(&"DEFAULT") {
-                    self.settings.push(set.to_owned());
-                }
-            }
             "CREATE" if ["TEMP", "TEMPORARY"].contains(&at(1)) || ["TEMP", "TEMPORARY"].contains(&at(2)) => {
                 let kinds = ["TABLE", "VIEW", "SEQUENCE"];
                 let kind = kinds.into_iter().filter_map(position).min();
@@ -141,24 +144,243 @@ impl SessionState {
     }
 }
 
-/// Returns the text of a word or a quoted identifier, or an empty string for any other token.
-fn identifier_text(token: &Token) -> &str {
-    match token {
-        Token::Word(name) | Token::Quoted(name) => name,
-        Token::Value | Token::Symbol(_) => "",
+/// Returns whether a statement only changes settings for the rest of the session, so that it can be replayed.
+pub(super) fn is_session_setting(statement: &Statement<'_>) -> bool {
+    match (statement.word(0), statement.word(1)) {
+        ("SET", "LOCAL" | "CONSTRAINTS") => false,
+        ("SET" | "RESET", _) => {
+            !setting_name(statement).starts_with("transaction") || statement.has("TRANSACTION_TIMEOUT")
+        }
+        ("SELECT", _) => {
+            let is_constant = |token| {
+                matches!(
+                    identifier_text(token),
+                    "" | "SET_CONFIG"
+                        | "PG_CATALOG"
+                        | "CURRENT_SETTING"
+                        | "CURRENT_SCHEMA"
+                        | "CURRENT_USER"
+                        | "CONCAT"
+                        | "FORMAT"
+                        | "TEXT"
+                        | "FALSE"
+                        | "TRUE"
+                )
+            };
+            calls_set_config(&statement.tokens) && statement.tokens[1..].iter().all(is_constant)
+        }
+        _ => false,
     }
 }
 
-/// Returns whether a statement changes a setting for the rest of the session.
-pub(super) fn is_session_setting(tokens: &[Token]) -> bool {
-    let has = |word: &str| tokens.iter().any(|token| identifier_text(token) == word);
-    match (tokens.first().map_or("", identifier_text), tokens.get(1).map_or("", identifier_text)) {
-        ("SET", "LOCAL" | "CONSTRAINTS" | "TRANSACTION") => false,
-        ("SET" | "RESET", _) => true,
-        // The last argument of `set_config` is true if the setting is local to the transaction.
-        ("SELECT", _) => has("SET_CONFIG") && has("FALSE"),
-        _ => false,
+/// Returns whether `tokens` call `set_config` for the session. Its last argument is true for a local setting.
+fn calls_set_config(tokens: &[Token]) -> bool {
+    tokens.split(|token| unquoted_word(token) == "SET_CONFIG").skip(1).any(|call| {
+        let mut depth = 0;
+        let arguments = call.iter().take_while(|token| {
+            depth += i32::from(**token == Token::Symbol(b'(')) - i32::from(**token == Token::Symbol(b')'));
+            depth > 0
+        });
+        arguments.last().is_some_and(|last| unquoted_word(last) != "TRUE")
+    })
+}
+
+/// Returns the setting that a `SET`, a `RESET` or a call of `set_config` names, in lowercase.
+fn setting_name(statement: &Statement<'_>) -> String {
+    let texts =
+        statement.token_texts().into_iter().skip(1).map(|text| text.trim_matches(['"', '\'']).to_lowercase());
+    let mut texts = texts
+        .skip_while(|text| matches!(&**text, "session" | "local" | "pg_catalog" | "." | "set_config" | "("));
+    let mut name = texts.next().unwrap_or_default();
+    while texts.next().as_deref() == Some(".") {
+        name = format!("{name}.{}", texts.next().unwrap_or_default());
     }
+    match &*name {
+        "schema" => "search_path".to_owned(),
+        "time" => "timezone".to_owned(),
+        "authorization" => "session_authorization".to_owned(),
+        _ => name,
+    }
+}
+
+/// Returns the setting that a statement resets to its default, in lowercase, or `all`.
+pub(crate) fn reset_setting(statement: &Statement<'_>) -> Option<String> {
+    let is_reset = statement.word(0) == "RESET" || (statement.word(0) == "SET" && statement.has("DEFAULT"));
+    is_reset.then(|| setting_name(statement))
+}
+
+/// Returns the tokens of a statement or, for `DO`, those of its body.
+fn executed_tokens(statement: &Statement<'_>) -> Vec<Token> {
+    if statement.word(0) != "DO" {
+        return statement.tokens.clone();
+    }
+
+    // Strings count as code, because EXECUTE may run them.
+    let body = statement.text.replace(['$', '\''], " ");
+    let statements = split_statements(&body, Dialect::Postgres).unwrap_or_default();
+    statements.into_iter().flat_map(|inner| inner.tokens.into_iter().chain([Token::Symbol(b';')])).collect()
+}
+
+/// Returns whether a statement changes a session setting in the course of other work.
+fn has_embedded_setting(statement: &Statement<'_>) -> bool {
+    if matches!(statement.word(0), "CREATE" | "ALTER") || is_session_setting(statement) {
+        return false;
+    }
+
+    let tokens = executed_tokens(statement);
+    let is_set = |window: &[Token]| {
+        (matches!(window[0], Token::Symbol(b';' | b'('))
+            || matches!(unquoted_word(&window[0]), "BEGIN" | "THEN" | "ELSE" | "LOOP" | "EXECUTE"))
+            && matches!(unquoted_word(&window[1]), "SET" | "RESET")
+            && !matches!(unquoted_word(&window[2]), "LOCAL" | "CONSTRAINTS" | "TRANSACTION")
+    };
+    calls_set_config(&tokens) || (statement.word(0) == "DO" && tokens.windows(3).any(is_set))
+}
+
+/// Returns whether a `DO` block may leave a setting, a lock or an object in its session.
+fn leaves_session_state(block: &Statement<'_>) -> bool {
+    let tokens = executed_tokens(block);
+    let words: Vec<_> = tokens.iter().map(unquoted_word).collect();
+    let creates_object = words.windows(2).any(|pair| matches!(pair, ["CREATE", "TEMP" | "TEMPORARY"]));
+    has_embedded_setting(block)
+        || (creates_object && !words.contains(&"DROP"))
+        || words.iter().any(|word| SESSION_LOCK_FUNCTIONS.contains(word))
+}
+
+/// Returns whether the routine with this source may leave session state, and the routines that it may call.
+pub(crate) fn inspect_routine(source: &str) -> (bool, BTreeSet<String>) {
+    let sql = format!("DO $sequor$ BEGIN {source}\n$sequor$");
+    let blocks = split_statements(&sql, Dialect::Postgres).unwrap_or_default();
+    (blocks.iter().any(leaves_session_state), called_routines(&sql))
+}
+
+/// Returns the names of the routines that `sql` may call, in lowercase.
+pub(crate) fn called_routines(sql: &str) -> BTreeSet<String> {
+    let mut called = BTreeSet::new();
+    for statement in split_statements(sql, Dialect::Postgres).unwrap_or_default() {
+        if statement.writes_rows() || matches!(statement.word(0), "SELECT" | "DO" | "CALL") {
+            let tokens = executed_tokens(&statement);
+            let calls = tokens.windows(2).filter(|pair| pair[1] == Token::Symbol(b'('));
+            called.extend(calls.map(|pair| identifier_text(&pair[0]).to_lowercase()));
+        }
+    }
+    called
+}
+
+/// Checks that replaying the settings among the `statements` of a part gives the session that the part leaves.
+pub(super) fn check_settings_are_replayable(statements: &[Statement<'_>]) -> Result<(), SqlError> {
+    let savepoint = statements.iter().position(|statement| statement.word(0) == "SAVEPOINT").unwrap_or(0);
+    let rollback = statements.iter().rposition(|statement| statement.word(0) == "ROLLBACK").unwrap_or(0);
+    for (at, statement) in statements.iter().enumerate() {
+        if has_embedded_setting(statement)
+            || ((savepoint..rollback).contains(&at) && is_session_setting(statement))
+        {
+            return Err(statement.unsupported(
+                "it changes a setting in a way that a runner cannot repeat if it resumes after the next commit. Use a \
+                 plain SET outside savepoints, or make the setting local",
+            ));
+        }
+    }
+    Ok(())
+}
+
+/// Checks that the parts from `first` on can each run on another server connection, and leave nothing behind on it.
+///
+/// # Errors
+/// Fails if a statement needs a session of its own.
+pub(crate) fn check_for_pooler(
+    parts: &[ScriptPart],
+    first: usize,
+    lacks_url_settings: bool,
+) -> Result<(), SqlError> {
+    let mut settings = BTreeSet::new();
+    let mut objects = BTreeSet::new();
+    for (at, part) in parts.iter().enumerate() {
+        let is_standalone = matches!(part, ScriptPart::Standalone(..));
+        let statements = statements_of(&parts[at..=at], Dialect::Postgres);
+        let mut may_have_used_sequence = at == 0;
+        for statement in &statements {
+            let tokens = executed_tokens(statement);
+            let has = |words: &[&str]| tokens.iter().any(|token| words.contains(&unquoted_word(token)));
+            let takes_lock = has(&SESSION_LOCK_FUNCTIONS);
+            may_have_used_sequence |= has(&["NEXTVAL", "SETVAL", "DO", "CALL"]);
+
+            let obstacle = if let Some(name) = settings.first().filter(|_| is_standalone) {
+                Some(format!("it cannot run in a transaction, so the setting {name} would not apply to it"))
+            } else if is_standalone && lacks_url_settings {
+                Some(
+                    "it cannot run in a transaction, so the URL's schema and options would not apply to it"
+                        .to_owned(),
+                )
+            } else if matches!(statement.word(0), "LISTEN" | "UNLISTEN" | "LOAD")
+                || (statement.word(0) == "DEALLOCATE" && statement.has("ALL"))
+                || (is_standalone && statement.word(0) == "DO" && leaves_session_state(statement))
+            {
+                Some("it would change the session of other clients".to_owned())
+            } else if names(statement).iter().any(|name| objects.contains(name))
+                || (takes_lock && at + 1 < parts.len())
+                || (!may_have_used_sequence && has(&["CURRVAL", "LASTVAL"]))
+            {
+                Some("it needs session state that does not last beyond a commit".to_owned())
+            } else {
+                None
+            };
+            if let Some(obstacle) = obstacle.filter(|_| at >= first) {
+                return Err(statement
+                    .unsupported(&format!("behind a pooler, {obstacle}. Connect directly to the server")));
+            }
+
+            may_have_used_sequence |= statement.writes_rows();
+            if is_session_setting(statement) {
+                match reset_setting(statement).as_deref() {
+                    Some("all") => settings.retain(|name| name == "role" || name == "session_authorization"),
+                    Some(name) => _ = settings.remove(name),
+                    None => {
+                        settings.extend(Some(setting_name(statement)).filter(|name| can_change_outcome(name)))
+                    }
+                }
+            }
+        }
+        objects.extend(statements.iter().filter_map(temporary_object));
+    }
+    Ok(())
+}
+
+fn can_change_outcome(setting: &str) -> bool {
+    !setting.ends_with("work_mem")
+        && !matches!(setting, "client_min_messages" | "max_parallel_maintenance_workers")
+}
+
+/// Splits a part into the statements that set the mode of its transaction, and the others. The former must precede the
+/// runner's own queries.
+///
+/// # Errors
+/// Returns [`SqlError::UnterminatedComment`] if a block comment has no end.
+pub(crate) fn split_preamble(sql: &str) -> Result<(String, String), SqlError> {
+    let mut preamble = Vec::new();
+    let mut body = Vec::new();
+    for statement in split_statements(sql, Dialect::Postgres)? {
+        let name = if statement.word(0) == "SET" { setting_name(&statement) } else { String::new() };
+        match &*name {
+            "transaction" | "transaction_isolation" | "transaction_deferrable" => {
+                preamble.push(statement.text.to_owned());
+                continue;
+            }
+            // The author expects the new default to apply to the following statements.
+            "characteristics" | "default_transaction_isolation" => {
+                let text = statement.token_texts().join(" ").to_uppercase();
+                let level =
+                    ["SERIALIZABLE", "REPEATABLE READ"].into_iter().find(|level| text.contains(level));
+                // A later return to the lowest level does not apply to the statements before it.
+                let level =
+                    level.or((preamble.is_empty() && text.contains("COMMITTED")).then_some("READ COMMITTED"));
+                preamble.extend(level.map(|level| format!("SET TRANSACTION ISOLATION LEVEL {level}")));
+            }
+            _ => {}
+        }
+        body.push(statement.text);
+    }
+    Ok((preamble.join(STATEMENT_SEPARATOR), body.join(STATEMENT_SEPARATOR)))
 }
 
 #[cfg(test)]
@@ -171,9 +393,9 @@ mod tests {
     }
 
     #[test]
-    fn settings_are_replayed_but_rejected_before_a_standalone_statement() {
+    fn settings_are_replayed_but_rejected_before_a_standalone_statement_behind_a_pooler() {
         let script =
-            "SET search_path = a; SET LOCAL x = 1; DELETE FROM t; RESET search_path; VACUUM t; DELETE FROM t";
+            "SET search_path = a; BEGIN; SET LOCAL x = 1; RESET search_path; COMMIT; VACUUM t; DELETE FROM t";
         assert_eq!(
             session_setting_statements(&split_parts(script).unwrap()[..1], Dialect::Postgres),
             ["SET search_path = a", "RESET search_path"]
@@ -183,16 +405,13 @@ mod tests {
             ("SET search_path = a;\nVACUUM t", "search_path"),
             ("SELECT set_config('search_path', '', false);\nVACUUM t", "search_path"),
             ("SET ROLE me;\nCREATE INDEX CONCURRENTLY i ON t (a)", "role"),
+            ("SET ROLE me; RESET ALL; VACUUM t", "role"),
+            ("SET lock_timeout = 5; VACUUM t", "lock_timeout"),
         ] {
-            assert_eq!(
-                split_parts(lost),
-                Err(SqlError::SettingNotApplied { line: 2, name: name.into() }),
-                "{lost}"
-            );
+            let error = check_for_pooler(&split_parts(lost).unwrap(), 0, false).unwrap_err().to_string();
+            assert!(error.contains(&format!("the setting {name} ")), "{error}");
         }
-
-        assert!(split_parts("SET lock_timeout = '5s'; CREATE INDEX CONCURRENTLY i ON t (a)").is_ok());
-        assert!(split_parts("SET ROLE me; CREATE TABLE t (a int); RESET ALL; VACUUM t").is_ok());
+        assert_eq!(check_for_pooler(&split_parts(script).unwrap(), 0, false), Ok(()));
     }
 
     #[test]

@@ -78,11 +78,4 @@ impl TargetDatabase {
             sleep(POLL_INTERVAL).await;
         }
     }
-
-    /// Resets the session state that an earlier script has set, and takes the advisory lock again.
-    pub(super) async fn reset_session(&mut self) -> Result<(), ApplyScriptError> {
-        let DatabaseConnection::Mariadb(mariadb) = &mut self.connection else { return Ok(()) };
-        mariadb.reset_session().await?;
-        self.acquire_advisory_lock().await
-    }
 }

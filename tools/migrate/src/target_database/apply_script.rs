@@ -126,6 +126,7 @@ impl TargetDatabase {
         };
         let evidence_before =
             (state.is_reverting && state.is_in_doubt).then_some(&*state.schema_hashes_before_ddl);
+        self.renew_session().await?;
         self.execute_plan(&plan, state.reverted_part_count, evidence_before).await.map(drop)
     }
 
@@ -137,21 +138,7 @@ impl TargetDatabase {
         first: usize,
         mut evidence_before: Option<&str>,
     ) -> Result<Option<String>, ApplyScriptError> {
-        self.reset_session().await?;
-        if let DatabaseConnection::Mariadb(_) = self.connection {
-            for setting in
-                session_setting_statements(plan.parts.get(..first).unwrap_or_default(), Dialect::Mariadb)
-            {
-                self.connection.run(&setting).await?;
-            }
-        }
-
-        // Only PostgreSQL needs the settings replayed in each transaction. MariaDB keeps them in the session.
-        let dialect = self.dialect();
-        let settings_to_replay = |parts| {
-            if dialect == Dialect::Postgres { session_setting_statements(parts, dialect) } else { Vec::new() }
-        };
-        let mut replayed = settings_to_replay(plan.parts.get(..first).unwrap_or_default());
+        self.prepare_session(&plan.parts, first).await?;
         let mut resolution = None;
         for (at, part) in plan.parts.iter().enumerate().skip(first) {
             let done = self.record_progress_sql(plan, at + 1, None);
@@ -161,13 +148,9 @@ impl TargetDatabase {
                     resolution = found.or(resolution);
                     self.run_fenced("", &done).await?;
                 }
-                None => {
-                    let (ScriptPart::Transactional(sql) | ScriptPart::Standalone(sql, _)) = part;
-                    let all: Vec<_> = replayed.iter().chain([sql]).map(String::as_str).collect();
-                    self.run_fenced(&all.join("\n;\n"), &done).await?;
-                }
+                None => self.run_fenced_part(&plan.parts, at, &done).await?,
             }
-            replayed.extend(settings_to_replay(&plan.parts[at..=at]));
+            self.script_settings.extend(session_setting_statements(&plan.parts[at..=at], self.dialect()));
         }
 
         if first >= plan.parts.len() {

@@ -28,6 +28,7 @@ pub(crate) mod foreign_history;
 mod history_import;
 mod history_table;
 mod non_transactional_statements;
+mod script_session;
 mod unique_id;
 
 use std::{collections::BTreeMap, time::Duration};
@@ -219,6 +220,9 @@ pub(crate) struct TargetDatabase {
     /// The tables other than sequor's own, once this connection has read the catalog.
     foreign_tables: Option<Vec<foreign_formats::CatalogTable>>,
     connection: DatabaseConnection,
+    address: DatabaseAddress,
+    /// The statements with which the applied parts of the current script have changed settings.
+    script_settings: Vec<String>,
 }
 
 impl TargetDatabase {
@@ -246,6 +250,8 @@ impl TargetDatabase {
             identity_seed: String::new(),
             foreign_tables: None,
             connection,
+            address: address.clone(),
+            script_settings: Vec::new(),
         })
     }
 
@@ -351,11 +357,6 @@ impl TargetDatabase {
         Ok(Self { identity_seed: holder.ok_or(ApplyScriptError::Superseded)?.identity_seed, ..target })
     }
 
-    /// Returns whether the connection still works. Servers close connections that are idle for too long.
-    pub(crate) async fn ping(&mut self) -> bool {
-        self.connection.run("SELECT 1").await.is_ok()
-    }
-
     /// Reads the fence row, if it exists.
     async fn read_fence_row(&mut self) -> Result<Option<FenceRow>, DatabaseError> {
         if !self.has_history_table().await? {
@@ -450,7 +451,7 @@ impl TargetDatabase {
             self.fence_row_condition()
         );
         let is_mariadb = matches!(self.connection, DatabaseConnection::Mariadb(_));
-        self.begin().await?;
+        self.begin("", "").await?;
         if is_mariadb {
             self.connection.run(&format!("SET innodb_lock_wait_timeout = {LOCK_WAIT_SECONDS}")).await?;
         }
@@ -462,7 +463,7 @@ impl TargetDatabase {
             return Err(ApplyScriptError::Superseded);
         }
 
-        self.connection.run("COMMIT").await?;
+        self.connection.commit().await?;
         if is_mariadb {
             self.connection.run("SET innodb_lock_wait_timeout = DEFAULT").await?;
         }
@@ -514,100 +515,5 @@ impl TargetDatabase {
         };
         let rows = self.connection.run(&rows).await?.rows.into_iter();
         rows.map(|row| state(row).ok_or_else(unreadable)).collect()
-    }
-
-    /// Runs one transaction that checks the fencing token, executes `sql`, and updates the history table with
-    /// `history_sql`. If a statement waits too long for a lock, rolls back and retries, because readers of the table
-    /// would queue behind it.
-    async fn run_fenced(&mut self, sql: &str, history_sql: &str) -> Result<(), ApplyScriptError> {
-        let started = Instant::now();
-        let mut has_reported = false;
-        loop {
-            let ended = self.try_run_fenced(sql, history_sql).await;
-            if ended.is_err() {
-                self.rollback().await;
-            }
-            let Err(ApplyScriptError::Database(DatabaseError::Locked(text))) = ended else { return ended };
-            if started.elapsed() > LOCK_RETRY_TIMEOUT {
-                return Err(lock_timeout_error(&text, started).into());
-            }
-            self.report_lock_wait(&text, &mut has_reported);
-            sleep(LOCK_RETRY_DELAY).await;
-        }
-    }
-
-    async fn try_run_fenced(&mut self, sql: &str, history_sql: &str) -> Result<(), ApplyScriptError> {
-        self.begin().await?;
-        let table = &self.quoted_history_table;
-        let token = self.tag.fencing_token;
-        let own = self.own_fence_row_condition();
-        let is_ours = match self.connection {
-            // Only read the fence row, without locking it. The next runner raises the token before it gets the advisory
-            // lock, and must not block on this transaction.
-            DatabaseConnection::Mariadb(_) => self
-                .connection
-                .query_value(&format!("SELECT token FROM {table} WHERE {own}"))
-                .await?
-                .is_some(),
-            _ => {
-                let raised = format!("UPDATE {table} SET token = {token} WHERE {own}");
-                self.connection.run(&raised).await?.rows_affected == 1
-            }
-        };
-        if !is_ours {
-            return Err(ApplyScriptError::Superseded);
-        }
-
-        let count_violations = "SELECT count(*) FROM pragma_foreign_key_check";
-        let before = match self.connection {
-            DatabaseConnection::Sqlite(_) if !sql.is_empty() => {
-                self.connection.query_value(count_violations).await?
-            }
-            _ => None,
-        };
-
-        if !sql.is_empty() {
-            self.connection.run_script(sql).await?;
-            match self.connection {
-                // The script may have changed the search path or the role.
-                DatabaseConnection::Postgres(_) => {
-                    _ = self.connection.run("RESET SESSION AUTHORIZATION; RESET ROLE; RESET ALL").await?;
-                }
-                // In MariaDB, settings stay in effect for the whole script.
-                DatabaseConnection::Mariadb(_) => {}
-                DatabaseConnection::Sqlite(_) => {
-                    let count =
-                        |text: Option<String>| text.and_then(|text| text.parse::<u64>().ok()).unwrap_or(0);
-                    let after = self.connection.query_value(count_violations).await?;
-                    if count(after) > count(before) {
-                        let rejected =
-                            "the script leaves foreign key violations: rows that reference deleted rows";
-                        return Err(DatabaseError::Rejected(rejected.to_owned()).into());
-                    }
-                }
-            }
-        }
-
-        if !history_sql.is_empty() {
-            self.connection.run(history_sql).await?;
-        }
-        self.connection.run("COMMIT").await?;
-        Ok(())
-    }
-
-    async fn begin(&mut self) -> Result<(), DatabaseError> {
-        if let DatabaseConnection::Mariadb(_) = self.connection {
-            self.connection.set_lock_timeout(LOCK_WAIT_SECONDS).await?;
-        }
-        self.connection.run(self.connection.begin_transaction_sql()).await?;
-        if let DatabaseConnection::Postgres(_) = self.connection {
-            self.connection.run(&format!("SET LOCAL lock_timeout = '{LOCK_WAIT_SECONDS}s'")).await?;
-        }
-        Ok(())
-    }
-
-    async fn rollback(&mut self) {
-        // Ignore errors: no rollback is needed if no transaction is open, or if the connection is gone.
-        let _ignored = self.connection.run("ROLLBACK").await;
     }
 }

@@ -48,12 +48,19 @@ impl TargetDatabase {
             return Ok(Some(format!("applied by the previous runner: {line}")));
         }
 
+        if let DatabaseConnection::Postgres(postgres) = &mut self.connection {
+            postgres.check_called_routines(sql).await?;
+        }
+
         let before = self.hash_object_definitions(check).await?;
         let started = self.record_progress_sql(plan, at, Some(&before));
         self.run_fenced("", &started).await?;
 
         let ran = self.execute_standalone(sql, check).await;
         if let Err(ApplyScriptError::Database(DatabaseError::Rejected(_) | DatabaseError::Locked(_))) = ran {
+            // A routine may have failed in a transaction of its own, which MariaDB would commit at the next start.
+            self.rollback().await;
+
             // The statement failed. If it changed nothing, clear the in-doubt mark. Otherwise keep the mark but clear
             // the evidence, so that an operator must resolve the statement.
             let is_partly_applied =
@@ -116,20 +123,25 @@ impl TargetDatabase {
             DatabaseConnection::Sqlite(_) => false,
         };
 
+        // Behind a pooler, the timeout would apply to another client instead.
+        let sets_lock_timeout =
+            uses_lock_timeout && !self.connection.is_pooled() && !self.script_sets_lock_timeout();
+
         let mut seconds = LOCK_WAIT_SECONDS;
         let first = Instant::now();
         let mut has_reported = false;
         for tries in 1.. {
-            if uses_lock_timeout {
+            if sets_lock_timeout {
                 self.connection.set_lock_timeout(seconds).await?;
             }
 
             let started = Instant::now();
             let done = self.connection.run_outside_transaction(sql).await;
-            if matches!(self.connection, DatabaseConnection::Postgres(_))
+            if sets_lock_timeout
+                && matches!(self.connection, DatabaseConnection::Postgres(_))
                 && !matches!(done, Err(DatabaseError::ConnectionLost(_)))
             {
-                self.connection.run("RESET ALL").await?;
+                self.connection.run("RESET lock_timeout").await?;
             }
 
             match done {

@@ -1,0 +1,140 @@
+//! Classifies statements for SQLite, which rejects or ignores some `PRAGMA`s in a transaction.
+
+use super::{OutcomeCheck, SqlError, Statement, Token, identifier_text};
+
+/// The settings that SQLite cannot change in a transaction. The driver changes `foreign_keys` by other means.
+const STANDALONE_PRAGMAS: [&str; 6] =
+    ["journal_mode", "synchronous", "temp_store", "temp_store_directory", "page_size", "auto_vacuum"];
+
+/// The `PRAGMA`s that take an argument, and write to the file or check it.
+const FILE_PRAGMAS: [&str; 9] = [
+    "application_id",
+    "foreign_key_check",
+    "incremental_vacuum",
+    "integrity_check",
+    "optimize",
+    "quick_check",
+    "schema_version",
+    "user_version",
+    "wal_checkpoint",
+];
+
+/// Returns the name and the argument of a `PRAGMA`, in lowercase and without quotes. The argument may be empty.
+fn parse_pragma(statement: &Statement<'_>) -> Option<(String, String)> {
+    if statement.word(0) != "PRAGMA" {
+        return None;
+    }
+
+    let text =
+        statement.token_texts()[1..].concat().to_lowercase().replace(['\'', '"', '`', '[', ']', ')'], "");
+    let (name, argument) = text.split_once(['=', '(']).unwrap_or((&text, ""));
+    Some((name.rsplit('.').next()?.to_owned(), argument.to_owned()))
+}
+
+fn is_true(argument: &str) -> bool {
+    matches!(argument, "on" | "yes" | "true") || argument.parse::<u64>().is_ok_and(|number| number != 0)
+}
+
+/// Returns the value that a statement assigns to `PRAGMA foreign_keys`.
+pub(crate) fn foreign_keys_setting(statement: &Statement<'_>) -> Option<bool> {
+    let (name, argument) = parse_pragma(statement)?;
+    (name == "foreign_keys" && !argument.is_empty()).then(|| is_true(&argument))
+}
+
+/// Returns whether the enforcement of foreign keys can change the result of a statement.
+pub(crate) fn depends_on_foreign_keys(statement: &Statement<'_>) -> bool {
+    statement.writes_rows() || matches!((statement.word(0), statement.word(1)), ("DROP" | "ALTER", "TABLE"))
+}
+
+/// Returns the table that `statement` drops, if one of the `later` statements gives another table its name.
+pub(crate) fn rebuilt_table<'a>(statement: &'a Statement<'_>, later: &[Statement<'_>]) -> Option<&'a str> {
+    fn last_name(tokens: &[Token]) -> Option<&str> {
+        tokens.iter().map(identifier_text).rfind(|name| !name.is_empty())
+    }
+
+    let table = last_name(&statement.tokens).filter(|_| statement.starts_with(&["DROP", "TABLE"]))?;
+    let mut renames = later.iter().filter(|later| later.word(0) == "ALTER" && later.has("RENAME"));
+    renames
+        .any(|rename| last_name(&rename.tokens).is_some_and(|name| name.eq_ignore_ascii_case(table)))
+        .then_some(table)
+}
+
+/// Returns the outcome check for a statement that cannot run in a transaction, or `None` if it can.
+pub(super) fn standalone_outcome_check(statement: &Statement<'_>) -> Option<OutcomeCheck> {
+    let is_standalone = match parse_pragma(statement) {
+        Some((name, argument)) => {
+            name == "wal_checkpoint" || (!argument.is_empty() && STANDALONE_PRAGMAS.contains(&&*name))
+        }
+        None => matches!(statement.word(0), "VACUUM" | "DETACH"),
+    };
+    is_standalone.then_some(OutcomeCheck::Idempotent)
+}
+
+/// Returns whether a runner must replay this statement when it resumes on a new connection.
+pub(super) fn is_session_setting(statement: &Statement<'_>) -> bool {
+    match parse_pragma(statement) {
+        Some((name, argument)) => {
+            !argument.is_empty() && name != "defer_foreign_keys" && !FILE_PRAGMAS.contains(&&*name)
+        }
+        None => matches!(statement.word(0), "ATTACH" | "DETACH"),
+    }
+}
+
+/// Finds the `PRAGMA`s of a script that would have no effect.
+#[derive(Debug, Default)]
+pub(super) struct PragmaTracker {
+    enforces_foreign_keys: bool,
+    /// The error for a change of `foreign_keys` that SQLite ignores. It is raised if a later statement depends on it.
+    ignored_change: Option<SqlError>,
+    /// The error for a setting that still needs a `VACUUM`.
+    pub(super) missing_vacuum: Option<SqlError>,
+}
+
+impl PragmaTracker {
+    /// Records the script's next statement. Returns `false` if SQLite ignores it, because it follows a `BEGIN`.
+    ///
+    /// # Errors
+    /// Fails if the statement is a setting that cannot hold, or depends on one.
+    pub(super) fn track_statement(
+        &mut self,
+        statement: &Statement<'_>,
+        follows_begin: bool,
+    ) -> Result<bool, SqlError> {
+        if let Some(is_on) = foreign_keys_setting(statement) {
+            if follows_begin && is_on != self.enforces_foreign_keys {
+                let advice = "SQLite ignores it between BEGIN and COMMIT. Move it before the BEGIN";
+                self.ignored_change = Some(statement.unsupported(advice));
+                return Ok(false);
+            }
+            self.enforces_foreign_keys = is_on;
+            self.ignored_change = None;
+        }
+        if let Some(error) = self.ignored_change.take_if(|_| depends_on_foreign_keys(statement)) {
+            return Err(error);
+        }
+
+        let (name, argument) = parse_pragma(statement).unwrap_or_default();
+        match (&*name, &*argument) {
+            _ if statement.word(0) == "VACUUM" => self.missing_vacuum = None,
+            (_, "")
+            | ("encoding", "utf-8" | "utf8")
+            | ("page_size", "4096")
+            | ("auto_vacuum", "0" | "none") => {}
+            ("page_size" | "auto_vacuum", _) => {
+                let advice =
+                    "the file already has the history table, so it must be rebuilt. Add `VACUUM;` after it";
+                self.missing_vacuum = Some(statement.unsupported(advice));
+            }
+            ("encoding", _) => {
+                return Err(
+                    statement.unsupported("the encoding of an existing file cannot change. Remove it")
+                );
+            }
+            ("query_only", _) if is_true(&argument) => {
+                return Err(statement.unsupported(super::READ_ONLY_ADVICE));
+            }
+            _ => {}
+        }
+        Ok(true)
+    }
+}
