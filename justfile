@@ -235,7 +235,7 @@ etcd-programs: build
 kafka-transactions *clients: build
     benches/system/compat/kafka-transactions/run.py {{ programs }} {{ clients }}
 
-# Compare `sequor migrate` with eight other tools. Needs Maven
+# Compare `sequor migrate` with other migration tools, and adopt their databases. Needs Maven and micromamba
 [group('slow')]
 migration-tools: build
     benches/system/compat/migration-tools/run.py {{ programs }}

@@ -34,7 +34,7 @@ jobs:
           apt-get update && apt-get install -y --no-install-recommends python3-dev python3-venv
           .ci/install.sh --all
       - uses: mamba-org/setup-micromamba@v2
-        if: inputs.name == 'deployment' || inputs.name == 'lint'
+        if: inputs.name == 'deployment' || inputs.name == 'lint' || inputs.name == 'compatibility'
       - name: Install the fuzzer
         if: inputs.name == 'fuzz'
         run: rustup toolchain install nightly && cargo install --locked cargo-fuzz
