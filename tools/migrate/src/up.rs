@@ -520,6 +520,7 @@ impl<'a> UpCommand<'a> {
             ));
         }
 
+        let adopted_tables = target.adopted_tables_in(&migration.script).await?;
         let started_at = Instant::now();
         let applying =
             target.apply(&migration.script, db_state.script_states.get(script), &db_state.placeholders);
@@ -533,7 +534,7 @@ impl<'a> UpCommand<'a> {
 
         match applied {
             Ok(resolution) => {
-                target.refresh_adoptions(&migration.script).await?;
+                Box::pin(target.refresh_adoptions(&adopted_tables)).await?;
                 self.connection = Some((database.id, target));
                 self.applied_script_count += 1;
                 record_script_applied(run, script, database, resolution, started_at.elapsed()).await

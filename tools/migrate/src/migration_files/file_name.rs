@@ -18,8 +18,8 @@ const NO_NUMBER: &str = "a migration's file name must start with a number, such 
      V1__create_orders.sql";
 const CALLBACK: &str = "callbacks are not supported: move the statements into a repeatable script, such as \
      R__grants.sql, or run them separately";
-const BASELINE: &str = "baseline scripts are not supported. If the scripts that it replaces are in this directory, \
-     list it in sequor.ignore. Otherwise change its prefix to V";
+const BASELINE: &str = "baseline scripts are not supported. List it in sequor.ignore, or change its prefix to V and \
+     list the scripts that it replaces there";
 const NOT_SQL: &str = "this looks like a migration, but only .sql files can run. Rewrite it in SQL or, if no \
      database needs it, list it in sequor.ignore";
 const UNKNOWN_DOWN_SUFFIX: &str = "this looks like a down script, but would run as an up script: name it \
@@ -135,7 +135,7 @@ pub(crate) fn script_version(script: &str) -> Option<Vec<u64>> {
 
 /// Returns whether a script's name starts with a date, as in `2026-01-31-120000_name`.
 pub(crate) fn starts_with_date(script: &str) -> bool {
-    let fields = script.split('_').next().unwrap_or_default().split('-').take(3);
+    let fields = script.split(['_', '.']).next().unwrap_or_default().split('-').take(3);
     fields.filter(|field| field.parse::<u16>().is_ok()).map(str::len).eq([4, 2, 2])
 }
 

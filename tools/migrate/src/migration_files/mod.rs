@@ -233,6 +233,22 @@ mod tests {
     }
 
     #[test]
+    fn dates_are_sorted_whatever_follows_them_and_other_unclear_orders_are_rejected() {
+        let dir = temp_dir_with_files(&[
+            ("2024-11-05-a.sql", "1"),
+            ("2024-12-01_b.sql", "2"),
+            ("2025-01-15.0-c.sql", "3"),
+        ]);
+        assert_eq!(
+            read_scripts(dir.path()).unwrap().into_iter().map(|script| script.up).collect::<String>(),
+            "123"
+        );
+
+        let dir = temp_dir_with_files(&[("1.9_a.sql", ""), ("1.10_b.sql", "")]);
+        assert!(read_scripts(dir.path()).unwrap_err().to_string().contains(ORDER_FILE));
+    }
+
+    #[test]
     fn order_file_overrides_the_numeric_order() {
         let dir =
             temp_dir_with_files(&[("1_a.sql", ""), ("2_late.sql", ""), ("3_c.sql", ""), ("4_new.sql", "")]);

@@ -85,12 +85,15 @@ fn check_unambiguous(
     is_sorted_as_text: bool,
 ) -> Result<(), CliError> {
     let other = earlier.path.display();
+    // Tools agree only on the leading number. If its width is the same, most compare the rest as text.
+    let width = |file: &ScriptFile| file.script.name.chars().take_while(char::is_ascii_digit).count();
+    let has_same_width = width(earlier) > 0 && width(earlier) == width(later);
     let reason = if sort_number(&earlier.script.name) == sort_number(&later.script.name) {
         format!(
             "{other} has the same number. If one reverts the other, name them NAME.up.sql and NAME.down.sql. \
              Otherwise give the newer script the next free number, or"
         )
-    } else if is_sorted_as_text && later.script.name < earlier.script.name {
+    } else if (is_sorted_as_text || has_same_width) && later.script.name < earlier.script.name {
         format!(
             "{other} has a lower number, but runs later in the tool that uses this format. If no script has run, \
              pad the numbers with zeros. Otherwise"

@@ -27,7 +27,8 @@ const SAMPLED_ROWS: u32 = 10;
 type Rows = Vec<Vec<Option<String>>>;
 
 impl TargetDatabase {
-    /// Returns the name of an application's table or view, if this tool has started no script in the database.
+    /// Returns the name of an application's table or view, if this tool has neither started a script in the database
+    /// nor adopted a history.
     ///
     /// # Errors
     /// Returns [`DatabaseError`] if a query fails.
@@ -50,6 +51,15 @@ impl TargetDatabase {
 
         let any_script = format!("SELECT 1 FROM {} WHERE script <> '' LIMIT 1", self.quoted_history_table);
         if self.has_history_table().await? && self.connection.query_value(&any_script).await?.is_some() {
+            return Ok(None);
+        }
+
+        // A baseline accounts for the tables, even if it covers no script.
+        let histories = self.read_foreign_histories(&[]).await?;
+        if histories
+            .iter()
+            .any(|history| history.adoption.is_some() && !history.was_ignored() && !history.is_empty)
+        {
             return Ok(None);
         }
 
@@ -160,21 +170,32 @@ impl TargetDatabase {
         Ok(found)
     }
 
-    /// Accepts the changes of the adopted tables that `script`, which has just run, names. Some teams' scripts write
-    /// their own row. After a crash before this step, `up` asks for another adoption.
+    /// Returns the adopted tables whose names occur in `script`. Some teams' scripts write their own history row.
+    ///
+    /// # Errors
+    /// Returns [`DatabaseError`] if the query fails.
+    pub(crate) async fn adopted_tables_in(
+        &mut self,
+        script: &MigrationScript,
+    ) -> Result<Vec<String>, DatabaseError> {
+        let tables = self.read_adoptions().await?.into_keys();
+        Ok(tables
+            .filter(|table| script.up.to_lowercase().contains(&unqualified(table).to_lowercase()))
+            .collect())
+    }
+
+    /// Accepts what the last script has changed in these adopted tables. After a crash before this step, `up` asks for
+    /// another adoption.
     ///
     /// # Errors
     /// Returns [`ApplyScriptError`] if a statement fails, or if this runner was superseded.
-    pub(crate) async fn refresh_adoptions(
-        &mut self,
-        script: &MigrationScript,
-    ) -> Result<(), ApplyScriptError> {
-        let is_named = |table: &String| script.up.to_lowercase().contains(&unqualified(table).to_lowercase());
-        if !self.read_adoptions().await?.keys().any(is_named) {
+    pub(crate) async fn refresh_adoptions(&mut self, tables: &[String]) -> Result<(), ApplyScriptError> {
+        if tables.is_empty() {
             return Ok(());
         }
+        self.renew_session().await?;
         for ForeignHistory { table, digest, adoption, .. } in self.read_foreign_histories(&[]).await? {
-            if let Some(adoption) = adoption.filter(|_| is_named(&table)) {
+            if let Some(adoption) = adoption.filter(|_| tables.contains(&table)) {
                 self.run_fenced("", &self.record_adoption_sql(&table, &Adoption { digest, ..adoption }))
                     .await?;
             }
