@@ -203,13 +203,17 @@ impl DiskModel {
         is_outdated.then(|| VOTE_FILE.into())
     }
 
-    /// Returns the next segment, if its first block reveals that blocks are missing from segment `id`.
+    /// Returns the next segment, if its first block reveals that blocks are missing from segment `id`. Returns `id`
+    /// itself if it has none left.
     fn segment_revealing_gap(&self, id: u64, blocks: &[Block]) -> Option<u64> {
         let remaining = self.blocks_by_segment.get(&id).map_or(0, Vec::len);
         let missing = blocks.get(remaining..).unwrap_or_default();
-        let first = missing.iter().find_map(Block::first_index_affected_by_loss)?;
-        let (next, _) = self.blocks_by_segment.range(id + 1..).find(|(_, blocks)| !blocks.is_empty())?;
-        (!self.is_truncated_by_later_segment(id, first)).then_some(*next)
+        let (next, next_blocks) =
+            self.blocks_by_segment.range(id + 1..).find(|(_, blocks)| !blocks.is_empty())?;
+        // A blank segment is reported even if it had only a sync marker.
+        let (reported, following) = if remaining == 0 { (id, &next_blocks[..]) } else { (*next, &[][..]) };
+        let first = missing.iter().chain(following).find_map(Block::first_index_affected_by_loss)?;
+        (!self.is_truncated_by_later_segment(id, first)).then_some(reported)
     }
 
     /// Returns whether a segment after segment `id` truncates the log before `index`.
@@ -319,7 +323,7 @@ mod tests {
             move |after: &mut DiskModel| after.blocks_by_segment.get_mut(&id).unwrap().truncate(blocks)
         };
         assert_eq!(loss_impact_of(keep(1, 1)), inconsistent_at(segment_file_name(2)));
-        assert_eq!(loss_impact_of(keep(1, 0)), inconsistent_at(segment_file_name(2)));
+        assert_eq!(loss_impact_of(keep(1, 0)), inconsistent_at(segment_file_name(1)));
         assert_eq!(
             loss_impact_of(keep(2, 1)),
             inconsistent_at(segment_file_name(3)),
