@@ -88,7 +88,7 @@ pub(crate) fn check_no_unexplained_history(
     scripts: &[&MigrationScript],
 ) -> Result<(), CliError> {
     let unexplained = histories.iter().find(|history| {
-        !history.is_empty && !history.is_other_set() && !is_created_by(&history.table, scripts)
+        !history.is_empty() && !history.is_other_set() && !is_created_by(&history.table, scripts)
     });
     unexplained.map_or(Ok(()), |history| Err(foreign_history_error(target, history, "was not adopted")))
 }

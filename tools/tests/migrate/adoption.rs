@@ -212,3 +212,15 @@ fn ignored_table_does_not_hide_one_with_the_same_name_in_another_schema() {
     );
     env.shutdown();
 }
+
+#[test]
+fn up_to_does_not_contradict_the_number_of_rows_of_an_unknown_tool() {
+    let env = TestEnv::new(&SCRIPTS);
+    env.query(
+        "sqlite",
+        &format!("{CREATE} CREATE TABLE migrations (hash text); INSERT INTO migrations VALUES ('a'), ('b');"),
+    );
+    expect_refusal(&env, "sqlite", "--table migrations --up-to 1_create", "about 2_double");
+    assert_eq!(balance_after_adopt_and_up(&env, "sqlite", "--table migrations --up-to 2_double"), "6");
+    env.shutdown();
+}

@@ -140,7 +140,7 @@ impl<'a, 'b> Planner<'a, 'b> {
     fn select_source(&self) -> Result<Option<&ForeignHistory>, Vec<String>> {
         let unsettled = self.histories.iter().filter(|history| !self.is_settled(history));
         let (unused, open): (Vec<_>, Vec<_>) = unsettled.partition(|history| {
-            history.is_empty && history.adoption.is_none() && !self.is_selected(history)
+            history.is_empty() && history.adoption.is_none() && !self.is_selected(history)
         });
 
         let mut candidates = open.clone();
@@ -248,9 +248,14 @@ impl<'a, 'b> Planner<'a, 'b> {
         if history.format.is_some() {
             return Some(matched.applied.contains(script));
         }
-        // A single name may be a high-water mark.
-        let names = self.names_by_table.get(&history.table)?;
-        Some(names.contains(&script)).filter(|is_listed| *is_listed || names.len() > 1)
+        // A single row may be a high-water mark. Several rows without names stand for as many scripts.
+        if let Some(names) = self.names_by_table.get(&history.table) {
+            return Some(names.contains(&script)).filter(|is_listed| *is_listed || names.len() > 1);
+        }
+        let scripts =
+            self.directory.scripts.iter().filter(|it| !self.args.resolutions.pending.contains(&it.name));
+        (history.row_count > 1 && self.args.up_to.is_some())
+            .then(|| scripts.take(history.row_count).any(|it| it.name == script))
     }
 
     fn adoptions(&self, source: Option<&ForeignHistory>) -> Vec<(String, Adoption)> {

@@ -21,8 +21,10 @@ const RUNNER_SETTINGS: [&str; 4] =
 const CHANGED_SETTINGS: &str =
     "pg_catalog.pg_settings WHERE source = 'session' AND name !~ '^transaction_(iso|read|def)'";
 
-/// The routines of PostgreSQL itself have lower OIDs.
-const USER_ROUTINES: &str = "pg_proc WHERE oid >= 16384";
+/// The routines of PostgreSQL itself have lower OIDs. A body in standard SQL is stored parsed, without its source.
+const USER_ROUTINES: &str = "\
+    (SELECT oid, proname, COALESCE(NULLIF(prosrc, ''), pg_get_functiondef(oid)) AS prosrc FROM pg_proc) routines \
+    WHERE oid >= 16384";
 
 /// Matches an assignment to a custom setting, such as `app.tenant`, and captures its name.
 const CUSTOM_SETTING_PATTERN: &str =

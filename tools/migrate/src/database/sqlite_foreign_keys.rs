@@ -11,7 +11,7 @@ use rusqlite::{Connection, config::DbConfig};
 use super::{DatabaseError, quote_literal, sqlite::run};
 use crate::sql_splitter::{
     Dialect, split_statements,
-    sqlite::{depends_on_foreign_keys, foreign_keys_setting, rebuilt_table},
+    sqlite::{depends_on_foreign_keys, dropped_table, foreign_keys_setting},
 };
 
 /// Executes statements of a script. `setting` is the value that the script has assigned to `PRAGMA foreign_keys` so
@@ -35,15 +35,17 @@ pub(super) fn run_script(
             missing_before = Some(missing_parent_rows(connection)?);
         }
         if setting == Some(true)
-            && let Some(table) = rebuilt_table(statement, &statements[at..])
+            && let Some(table) = dropped_table(statement)
         {
-            check_rebuild_keeps_rows(connection, table)?;
+            let next_drops: Vec<_> = statements[at..].iter().map_while(dropped_table).collect();
+            check_drop_keeps_rows(connection, table, &next_drops)?;
         }
         run(connection, statement.text)?;
     }
 
     if let Some(before) = missing_before {
-        check_no_new_violations(&before, &missing_parent_rows(connection)?)?;
+        let drops_table = statements.iter().any(|statement| dropped_table(statement).is_some());
+        check_no_new_violations(&before, &missing_parent_rows(connection)?, drops_table)?;
     }
     Ok(setting)
 }
@@ -58,6 +60,7 @@ struct MissingRow {
 fn check_no_new_violations(
     before: &BTreeSet<MissingRow>,
     after: &BTreeSet<MissingRow>,
+    drops_table: bool,
 ) -> Result<(), DatabaseError> {
     // If a table was renamed, all its missing keys appear under the new name.
     let keys = |rows: &BTreeSet<MissingRow>, table: &str| -> Vec<String> {
@@ -70,10 +73,16 @@ fn check_no_new_violations(
 
     let tables: BTreeSet<_> = after.difference(before).map(|row| &row.table).collect();
     let Some(table) = tables.into_iter().find(|table| !was_renamed(table)) else { return Ok(()) };
+    // With foreign keys on, a DROP TABLE would delete all rows that reference the table.
+    let advice = if drops_table {
+        "A rename takes the references along, so rebuild a table by creating the new one under another name, dropping \
+         the old one, and then renaming the new one. Delete the rows that reference removed ones explicitly"
+    } else {
+        "Add `PRAGMA foreign_keys = ON;` before the unapplied statements"
+    };
     Err(DatabaseError::Rejected(format!(
         "the script leaves foreign key violations: references to missing rows of {table}. Foreign keys are initially \
-         off, so nothing cascades. Add `PRAGMA foreign_keys = ON;` before the unapplied statements or, \
-         if the violations are intended, `PRAGMA foreign_keys = OFF;`"
+         off, so nothing cascades. {advice} or, if the violations are intended, add `PRAGMA foreign_keys = OFF;`"
     )))
 }
 
@@ -111,8 +120,12 @@ fn missing_parent_rows(connection: &Connection) -> Result<BTreeSet<MissingRow>, 
     Ok(missing)
 }
 
-/// Fails if dropping `table`, in order to replace it, would delete or change rows of another table.
-fn check_rebuild_keeps_rows(connection: &Connection, table: &str) -> Result<(), DatabaseError> {
+/// Fails if dropping `table` would delete or change rows of a table that is not among the `next_drops`.
+fn check_drop_keeps_rows(
+    connection: &Connection,
+    table: &str,
+    next_drops: &[&str],
+) -> Result<(), DatabaseError> {
     let children = format!(
         "SELECT t.name, k.\"table\", format('SELECT 1 FROM \"%w\" WHERE \"%w\" NOT NULL LIMIT 1', t.name, k.\"from\") \
          FROM sqlite_schema t, pragma_foreign_key_list(t.name) k WHERE t.type = 'table' \
@@ -122,11 +135,12 @@ fn check_rebuild_keeps_rows(connection: &Connection, table: &str) -> Result<(), 
     );
     for row in run(connection, &children)?.rows {
         if let [Some(child), Some(parent), Some(any_row)] = &row[..]
+            && !next_drops.iter().any(|dropped| dropped.eq_ignore_ascii_case(child))
             && !run(connection, any_row)?.rows.is_empty()
         {
             return Err(DatabaseError::Rejected(format!(
-                "the script rebuilds {parent} while foreign keys are on, which would delete or change rows of {child}. \
-                 Add `PRAGMA foreign_keys = OFF;` before the DROP TABLE"
+                "the script drops {parent} while foreign keys are on, which would delete or change rows of {child}. \
+                 Add `PRAGMA foreign_keys = OFF;` before the DROP TABLE or, if that is intended, delete its rows first"
             )));
         }
     }

@@ -89,7 +89,7 @@ pub(super) fn check_no_manifest(
     };
     let reason = format!(
         "this may be a manifest, but sequor would run all scripts in the order of their numbers.{warning} If that is \
-         right, add the line {} to {}. That file can also list a subdirectory, and scripts that must not run",
+         right, add the line {} to {}. That file can also list a whole subdirectory, and scripts that must not run",
         path.strip_prefix(directory).unwrap_or(path).display(),
         directory.join(IGNORE_FILE).display()
     );

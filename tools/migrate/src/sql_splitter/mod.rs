@@ -246,7 +246,7 @@ pub(crate) fn split_script(
 
         match (standalone, parts.last_mut()) {
             (_, Some(ScriptPart::Standalone(last, _))) if has_table_locks => {
-                last.extend([STATEMENT_SEPARATOR, text])
+                last.extend([STATEMENT_SEPARATOR, text]);
             }
             (Some(check), _) => parts.push(ScriptPart::Standalone(text.to_owned(), check)),
             (None, Some(ScriptPart::Transactional(last))) if is_part_open => {

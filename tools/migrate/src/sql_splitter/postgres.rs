@@ -216,9 +216,19 @@ fn executed_tokens(statement: &Statement<'_>) -> Vec<Token> {
     }
 
     // Strings count as code, because EXECUTE may run them.
-    let body = statement.text.replace(['$', '\''], " ");
+    let lines: Vec<_> = statement.text.lines().map(unquote_strings).collect();
+    let body = lines.join("\n").replace('$', " ");
     let statements = split_statements(&body, Dialect::Postgres).unwrap_or_default();
     statements.into_iter().flat_map(|inner| inner.tokens.into_iter().chain([Token::Symbol(b';')])).collect()
+}
+
+/// Removes the quotes of a line's strings, and what would start a comment in them.
+fn unquote_strings(line: &str) -> String {
+    let pieces = line.split('\'').enumerate().map(|(at, piece)| match at % 2 {
+        0 => piece.to_owned(),
+        _ => piece.replace("--", " ").replace("/*", " "),
+    });
+    pieces.collect::<Vec<_>>().join(" ")
 }
 
 /// Returns whether a statement changes a session setting in the course of other work.
@@ -241,9 +251,9 @@ fn has_embedded_setting(statement: &Statement<'_>) -> bool {
 fn leaves_session_state(block: &Statement<'_>) -> bool {
     let tokens = executed_tokens(block);
     let words: Vec<_> = tokens.iter().map(unquoted_word).collect();
-    let creates_object = words.windows(2).any(|pair| matches!(pair, ["CREATE", "TEMP" | "TEMPORARY"]));
+    let last_creation = words.windows(2).rposition(|pair| matches!(pair, ["CREATE", "TEMP" | "TEMPORARY"]));
     has_embedded_setting(block)
-        || (creates_object && !words.contains(&"DROP"))
+        || last_creation.is_some_and(|at| !words[at..].contains(&"DROP"))
         || words.iter().any(|word| SESSION_LOCK_FUNCTIONS.contains(word))
 }
 
@@ -317,8 +327,13 @@ pub(crate) fn check_for_pooler(
                 || (is_standalone && statement.word(0) == "DO" && leaves_session_state(statement))
             {
                 Some("it would change the session of other clients".to_owned())
+            } else if alters_default_search_path(&tokens) {
+                Some(
+                    "the pool's open connections would keep the old search_path for later scripts".to_owned(),
+                )
             } else if names(statement).iter().any(|name| objects.contains(name))
                 || (takes_lock && at + 1 < parts.len())
+                || (statement.word(0) == "DO" && at + 1 < parts.len() && leaves_session_state(statement))
                 || (!may_have_used_sequence && has(&["CURRVAL", "LASTVAL"]))
             {
                 Some("it needs session state that does not last beyond a commit".to_owned())
@@ -336,7 +351,8 @@ pub(crate) fn check_for_pooler(
                     Some("all") => settings.retain(|name| name == "role" || name == "session_authorization"),
                     Some(name) => _ = settings.remove(name),
                     None => {
-                        settings.extend(Some(setting_name(statement)).filter(|name| can_change_outcome(name)))
+                        settings
+                            .extend(Some(setting_name(statement)).filter(|name| can_change_outcome(name)));
                     }
                 }
             }
@@ -344,6 +360,14 @@ pub(crate) fn check_for_pooler(
         objects.extend(statements.iter().filter_map(temporary_object));
     }
     Ok(())
+}
+
+fn alters_default_search_path(tokens: &[Token]) -> bool {
+    tokens.split(|token| *token == Token::Symbol(b';')).any(|statement| {
+        let words: Vec<_> = statement.iter().map(unquoted_word).collect();
+        words.contains(&"SEARCH_PATH")
+            && words.windows(2).any(|pair| matches!(pair, ["ALTER", "DATABASE" | "ROLE" | "USER"]))
+    })
 }
 
 fn can_change_outcome(setting: &str) -> bool {

@@ -206,7 +206,7 @@ pub(super) fn temporary_object(statement: &Statement<'_>) -> Option<String> {
             "TEMP" if is_schema && statement.dialect == Dialect::Sqlite => is_temporary = true,
             "PG_TEMP" => is_temporary = true,
             "TABLE" | "VIEW" | "SEQUENCE" | "TRIGGER" | "FUNCTION" | "PROCEDURE" | "TYPE" => {
-                follows_kind = true
+                follows_kind = true;
             }
             "" | "OR" | "REPLACE" | "GLOBAL" | "LOCAL" | "VIRTUAL" | "IF" | "NOT" | "EXISTS" => {}
             name => return is_temporary.then(|| name.to_owned()),

@@ -1,6 +1,6 @@
 //! Classifies statements for SQLite, which rejects or ignores some `PRAGMA`s in a transaction.
 
-use super::{OutcomeCheck, SqlError, Statement, Token, identifier_text};
+use super::{OutcomeCheck, SqlError, Statement, identifier_text};
 
 /// The settings that SQLite cannot change in a transaction. The driver changes `foreign_keys` by other means.
 const STANDALONE_PRAGMAS: [&str; 6] =
@@ -46,17 +46,13 @@ pub(crate) fn depends_on_foreign_keys(statement: &Statement<'_>) -> bool {
     statement.writes_rows() || matches!((statement.word(0), statement.word(1)), ("DROP" | "ALTER", "TABLE"))
 }
 
-/// Returns the table that `statement` drops, if one of the `later` statements gives another table its name.
-pub(crate) fn rebuilt_table<'a>(statement: &'a Statement<'_>, later: &[Statement<'_>]) -> Option<&'a str> {
-    fn last_name(tokens: &[Token]) -> Option<&str> {
-        tokens.iter().map(identifier_text).rfind(|name| !name.is_empty())
-    }
+/// Returns the table that `statement` drops.
+pub(crate) fn dropped_table<'a>(statement: &'a Statement<'_>) -> Option<&'a str> {
+    last_name(statement).filter(|_| statement.starts_with(&["DROP", "TABLE"]))
+}
 
-    let table = last_name(&statement.tokens).filter(|_| statement.starts_with(&["DROP", "TABLE"]))?;
-    let mut renames = later.iter().filter(|later| later.word(0) == "ALTER" && later.has("RENAME"));
-    renames
-        .any(|rename| last_name(&rename.tokens).is_some_and(|name| name.eq_ignore_ascii_case(table)))
-        .then_some(table)
+fn last_name<'a>(statement: &'a Statement<'_>) -> Option<&'a str> {
+    statement.tokens.iter().map(identifier_text).rfind(|name| !name.is_empty())
 }
 
 /// Returns the outcome check for a statement that cannot run in a transaction, or `None` if it can.
@@ -84,6 +80,8 @@ pub(super) fn is_session_setting(statement: &Statement<'_>) -> bool {
 #[derive(Debug, Default)]
 pub(super) struct PragmaTracker {
     enforces_foreign_keys: bool,
+    /// The outermost open savepoint, which starts a transaction like `BEGIN`.
+    savepoint: Option<String>,
     /// The error for a change of `foreign_keys` that SQLite ignores. It is raised if a later statement depends on it.
     ignored_change: Option<SqlError>,
     /// The error for a setting that still needs a `VACUUM`.
@@ -100,9 +98,16 @@ impl PragmaTracker {
         statement: &Statement<'_>,
         follows_begin: bool,
     ) -> Result<bool, SqlError> {
+        let name = || last_name(statement).map(str::to_uppercase);
+        match statement.word(0) {
+            "SAVEPOINT" if self.savepoint.is_none() && !follows_begin => self.savepoint = name(),
+            "RELEASE" if self.savepoint == name() => self.savepoint = None,
+            _ => {}
+        }
         if let Some(is_on) = foreign_keys_setting(statement) {
-            if follows_begin && is_on != self.enforces_foreign_keys {
-                let advice = "SQLite ignores it between BEGIN and COMMIT. Move it before the BEGIN";
+            if (follows_begin || self.savepoint.is_some()) && is_on != self.enforces_foreign_keys {
+                let advice = "SQLite ignores it in a transaction. Move it before the BEGIN or SAVEPOINT or, if it is \
+                              meant only for later statements, after the COMMIT or RELEASE";
                 self.ignored_change = Some(statement.unsupported(advice));
                 return Ok(false);
             }

@@ -16,7 +16,7 @@ pub(crate) struct ForeignHistory {
     pub(crate) format: Option<&'static HistoryFormat>,
     /// The rows, if there is a format.
     pub(crate) rows: Vec<HistoryRow>,
-    pub(crate) is_empty: bool,
+    pub(crate) row_count: usize,
     /// A value that changes when the tool applies or reverts a script.
     pub(crate) digest: String,
     /// What the last `adopt` has recorded about this table.
@@ -113,6 +113,10 @@ impl ForeignHistory {
                 row.kind = RowKind::Baseline;
             }
         }
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.row_count == 0
     }
 
     pub(crate) fn is_other_set(&self) -> bool {

@@ -20,7 +20,7 @@ use crate::{
 };
 
 /// Rows are counted up to this number, because a table that looks like a history may be a large one of the application.
-const COUNTED_ROWS_MAX: u32 = 100_000;
+const COUNTED_ROWS_MAX: u32 = 20_000;
 /// Number of rows of a table that are searched for the names of scripts.
 const SAMPLED_ROWS: u32 = 10;
 
@@ -58,7 +58,7 @@ impl TargetDatabase {
         let histories = self.read_foreign_histories(&[]).await?;
         if histories
             .iter()
-            .any(|history| history.adoption.is_some() && !history.was_ignored() && !history.is_empty)
+            .any(|history| history.adoption.is_some() && !history.was_ignored() && !history.is_empty())
         {
             return Ok(None);
         }
@@ -249,10 +249,11 @@ impl TargetDatabase {
         }
 
         // An unknown tool either adds a row for each script, or updates its only row.
-        let count = format!("SELECT count(*) FROM (SELECT 1 FROM {quoted} LIMIT {COUNTED_ROWS_MAX}) counted");
         let rows = match self.try_query(&format!("SELECT * FROM {quoted} LIMIT 2")).await? {
             Some(rows) if rows.len() < 2 => rows,
-            Some(_) => self.connection.run(&count).await?.rows,
+            Some(_) => {
+                self.connection.run(&format!("SELECT 1 FROM {quoted} LIMIT {COUNTED_ROWS_MAX}")).await?.rows
+            }
             None => {
                 self.foreign_tables = None;
                 if self.list_tables().await?.iter().all(|existing| existing.name != table.name) {
@@ -338,7 +339,7 @@ fn new_history(table: String, format: Option<&'static HistoryFormat>, mut rows: 
     ForeignHistory {
         table,
         format,
-        is_empty: rows.is_empty(),
+        row_count: rows.len(),
         digest: format!("{:032x}", xxh3_128(join_cells(&rows).as_bytes())),
         rows: rows.iter().filter_map(|cells| Some(HistoryRow::parse(format?, cells))).collect(),
         adoption: None,
