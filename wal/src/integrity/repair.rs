@@ -190,7 +190,7 @@ impl RepairPlan {
         };
         // Only the checksum of the whole block confirms the term of its predecessor.
         let is_first_intact = matches!(items.first(), Some(ScanItem::Block(..)));
-        // With a corrupt header, a repair of the previous segment cannot see where this one starts, and may end too early.
+        // With a corrupt header, a repair of the previous segment cannot see this one's start, and may end too early.
         let is_start_visible = verified.is_some() && first_block_kind_and_prev(disk, id)?.is_some();
         let earlier = match verified {
             // The fault is in this segment, and its start is known, so the earlier segments need not be read.

@@ -168,8 +168,8 @@ impl SegmentScanner {
         Ok(Some(UsedSegment { handle, header, last_index }))
     }
 
-    /// Segments are used in id order, so a blank one before a valid block has lost its content. At the start of the log,
-    /// that would otherwise look like a trim.
+    /// Segments are used in id order, so a blank one before a valid block has lost its content. At the start of the
+    /// log, that would otherwise look like a trim.
     fn record_blank_segments_as_corrupt(&mut self) {
         for SpareSegment { header, .. } in self.blank_segments.drain(..) {
             self.replay.record_unreadable_segment(CorruptionDetails {

@@ -210,8 +210,8 @@ const FORMATS: &[HistoryFormat] = &[
         columns: &["version", "type", "applied", "total", "operator_version"],
         // The type is a set of flags: 1 is a baseline, and 4 was resolved by hand. A version with a dot is metadata.
         query: "SELECT version, CASE WHEN type & 1 = 1 THEN 'baseline' \
-                WHEN applied = total AND COALESCE(error, '') = '' OR type & 4 = 4 THEN 'applied' ELSE 'failed' END, hash \
-                FROM {table} WHERE version NOT LIKE '.%'",
+                WHEN applied = total AND COALESCE(error, '') = '' OR type & 4 = 4 THEN 'applied' \
+                ELSE 'failed' END, hash FROM {table} WHERE version NOT LIKE '.%'",
         versions: VersionScheme::Prefix,
         checksum: Some(ChecksumAlgorithm::CumulativeSha256),
     },
