@@ -59,9 +59,8 @@ def damaged_tail(cluster, client, rng):
     cluster.cut_power(rng, intact, damaged)
 
     file = cluster.newest_segment(damaged)
-    # With large sectors, the last page has only a sync marker.
-    count = 1 if cluster.volumes[damaged].sector_bytes < PAGE_BYTES else 2
-    require(cluster.volumes[damaged].damage(file, used_pages(file)[-count:], "garbage"), "nothing was damaged")
+    # The last page may have only a sync marker, whose loss is harmless.
+    require(cluster.volumes[damaged].damage(file, used_pages(file)[-2:], "garbage"), "nothing was damaged")
     cluster.start_brokers(damaged, lagging)
     require(not client.check_if_available(LONG_ABSENCE_S), "the cluster has served without the intact broker")
     cluster.start_brokers(intact)
