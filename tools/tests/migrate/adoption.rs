@@ -224,3 +224,16 @@ fn up_to_does_not_contradict_the_number_of_rows_of_an_unknown_tool() {
     assert_eq!(balance_after_adopt_and_up(&env, "sqlite", "--table migrations --up-to 2_double"), "6");
     env.shutdown();
 }
+
+#[test]
+fn user_version_of_sqlite_counts_as_a_history() {
+    let env = TestEnv::new(&SCRIPTS);
+    env.query("sqlite", &format!("{CREATE} PRAGMA user_version = 1;"));
+    expect_refusal(&env, "sqlite", "--up-to 1_create", "pass --table pragma.user_version");
+    run_and_assert_success(&mut adopt(&env, "sqlite", "--table pragma.user_version --up-to 1_create"));
+
+    env.query("sqlite", &format!("{DOUBLE} PRAGMA user_version = 2;"));
+    expect_rejection(&mut env.up_command("sqlite"), "has changed since the adoption");
+    assert_eq!(balance_after_adopt_and_up(&env, "sqlite", "--up-to 2_double"), "11");
+    env.shutdown();
+}

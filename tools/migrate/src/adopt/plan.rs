@@ -15,6 +15,7 @@ use crate::{
     preflight::validate_script,
     target_database::{
         ScriptState, TargetDatabase,
+        foreign_formats::USER_VERSION_TABLE,
         foreign_history::{Adoption, ForeignHistory, is_created_by},
     },
 };
@@ -96,7 +97,8 @@ impl<'a, 'b> Planner<'a, 'b> {
         let ignored_tables = target.resolve_table_names(&args.ignore_table).await?;
         let names_by_table = target.find_script_names(&directory.scripts).await?;
 
-        let named: Vec<_> = names_by_table.keys().chain(&selected_table).cloned().collect();
+        let mut named: Vec<_> = names_by_table.keys().chain(&selected_table).cloned().collect();
+        named.push(USER_VERSION_TABLE.to_owned());
         let mut histories = target.read_foreign_histories(&named).await?;
         for checkpoint in ignored_checkpoints(&directory.root)? {
             histories.iter_mut().for_each(|history| history.treat_as_baseline(&checkpoint));

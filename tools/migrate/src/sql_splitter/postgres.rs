@@ -324,6 +324,7 @@ pub(crate) fn check_for_pooler(
                 )
             } else if matches!(statement.word(0), "LISTEN" | "UNLISTEN" | "LOAD")
                 || (statement.word(0) == "DEALLOCATE" && statement.has("ALL"))
+                || computes_setting_name(statement)
                 || (is_standalone && statement.word(0) == "DO" && leaves_session_state(statement))
             {
                 Some("it would change the session of other clients".to_owned())
@@ -360,6 +361,17 @@ pub(crate) fn check_for_pooler(
         objects.extend(statements.iter().filter_map(temporary_object));
     }
     Ok(())
+}
+
+/// Returns whether a statement changes a setting that the runner cannot restore, because it does not know its name.
+fn computes_setting_name(statement: &Statement<'_>) -> bool {
+    let is_computed = |call: &[&str]| {
+        call[0].eq_ignore_ascii_case("set_config")
+            && !(call[2].starts_with('\'') && matches!(call[3], "," | ":"))
+    };
+    statement.word(0) != "CREATE"
+        && calls_set_config(&statement.tokens)
+        && statement.token_texts().windows(4).any(is_computed)
 }
 
 fn alters_default_search_path(tokens: &[Token]) -> bool {

@@ -20,6 +20,8 @@ const HISTORY_NAME_PARTS: [&str; 10] = [
 /// Parts of a column's name that suggest when a script ran, and which one.
 const TIME_COLUMN_PARTS: [&str; 6] = ["applied", "executed", "installed", "deployed", "migrated", "run_on"];
 const SCRIPT_COLUMN_PARTS: [&str; 6] = ["version", "script", "file", "name", "checksum", "hash"];
+/// SQLite's `PRAGMA user_version`, in which some tools keep a high-water mark. It counts as a table with one row.
+pub(crate) const USER_VERSION_TABLE: &str = "pragma.user_version";
 /// A table with more columns is no history.
 const COLUMNS_MAX: usize = 16;
 

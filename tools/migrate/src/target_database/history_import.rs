@@ -10,7 +10,7 @@ use xxhash_rust::xxh3::xxh3_128;
 
 use super::{
     ApplyScriptError, TargetDatabase,
-    foreign_formats::{CatalogTable, Column, HistoryFormat, OTHER_SET, unqualified},
+    foreign_formats::{CatalogTable, Column, HistoryFormat, OTHER_SET, USER_VERSION_TABLE, unqualified},
     foreign_history::{Adoption, ForeignHistory, HistoryRow, RowKind},
 };
 use crate::{
@@ -113,6 +113,10 @@ impl TargetDatabase {
             }
         }
 
+        if let DatabaseConnection::Sqlite(_) = self.connection {
+            let query = "(SELECT * FROM pragma_user_version WHERE user_version <> 0)";
+            columns_by_table.insert((USER_VERSION_TABLE.to_owned(), query.to_owned()), Vec::new());
+        }
         columns_by_table.retain(|(name, _), _| unqualified(name) != HISTORY_TABLE);
         let tables = columns_by_table.into_iter().map(|((name, quoted_name), columns)| CatalogTable {
             name,
