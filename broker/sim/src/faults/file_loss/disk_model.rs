@@ -359,7 +359,7 @@ mod tests {
         after.blocks_by_segment.insert(3, vec![]);
         assert_eq!(before.classify_loss(&after), inconsistent_at(segment_file_name(2)));
         after.next_index_by_torn_segment.clear();
-        assert_eq!(before.classify_loss(&after), inconsistent_at(segment_file_name(4)));
+        assert_eq!(before.classify_loss(&after), inconsistent_at(segment_file_name(3)));
     }
 
     #[test]
