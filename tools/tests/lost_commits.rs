@@ -3,6 +3,7 @@
 use std::{
     fs,
     os::unix::fs::FileExt as _,
+    path::PathBuf,
     process::{Command, Stdio},
     time::Duration,
 };
@@ -74,20 +75,32 @@ fn lose_commits() -> Cluster {
     cluster
 }
 
-/// Like [`lose_commits`], but the running brokers have deleted the entries at which the histories diverge.
-fn lose_commits_and_trim() -> Cluster {
-    let cluster = lose_commits();
+/// Appends and trims until the two brokers other than [`HOLDER`] have deleted their oldest segments.
+fn trim_without_holder(cluster: &Cluster) {
+    let segments = [DAMAGED, LAGGING].map(|broker| oldest_segment(cluster, broker));
     let records = format!("{}\n", "x".repeat(1 << 19)).repeat(40);
     assert_eq!(cluster.run_with_input(&["append"], records.as_bytes()).0, 0);
     cluster.run_ok(&["trim", "--before", "40", "--yes"]);
-    for broker in [DAMAGED, LAGGING] {
-        wait_for("the trim", || (!has_first_segment(&cluster, broker)).then_some(()));
-    }
-    cluster
+    wait_for("the trim", || segments.iter().all(|file| !file.exists()).then_some(()));
 }
 
-fn has_first_segment(cluster: &Cluster, broker: usize) -> bool {
-    cluster.path(&format!("made/broker-{}/segment-00000000000000000001", broker + 1)).exists()
+fn oldest_segment(cluster: &Cluster, broker: usize) -> PathBuf {
+    let files = fs::read_dir(cluster.path(&format!("made/broker-{}", broker + 1))).unwrap();
+    files
+        .map(|file| file.unwrap().path())
+        .filter(|path| path.to_str().unwrap().contains("/segment-"))
+        .min()
+        .unwrap()
+}
+
+/// Replaces the cluster with a stopped one that is created from the directory of [`HOLDER`].
+fn recover_from_holder(cluster: &mut Cluster) {
+    cluster.kill_all();
+    fs::rename(cluster.path("made"), cluster.path("old")).unwrap();
+    let mut recover = sequor();
+    recover.args(["member", "recover"]).args([cluster.path("old/broker-1"), cluster.path("made")]);
+    let output = recover.args(["--listen", &free_listen_addresses(3)]).output().unwrap();
+    assert!(output.status.success(), "{output:?}");
 }
 
 fn wait_for_pause(cluster: &Cluster) {
@@ -145,12 +158,7 @@ fn holder_of_lost_commits_serves_nothing_and_is_the_source_of_the_recovery() {
     cluster.wait_for_critical_finding(ALARM);
     assert!(!cluster.run(&["kv", "list", "--stale", "--request-timeout", "1s"]).status.success());
 
-    cluster.kill_all();
-    fs::rename(cluster.path("made"), cluster.path("old")).unwrap();
-    let mut recover = sequor();
-    recover.args(["member", "recover"]).args([cluster.path("old/broker-1"), cluster.path("made")]);
-    let output = recover.args(["--listen", &free_listen_addresses(3)]).output().unwrap();
-    assert!(output.status.success(), "{output:?}");
+    recover_from_holder(&mut cluster);
     (0..3).for_each(|broker| cluster.launch(broker));
     cluster.run_ok(&["recovery", "resume-ids", "--skip", "10"]);
     assert_eq!(allocate_id(&cluster), 15);
@@ -187,17 +195,21 @@ async fn ids_and_tasks_pause_until_the_operator_accepts_the_loss() {
 
 #[test]
 fn snapshot_does_not_replace_lost_commits() {
-    let mut cluster = lose_commits_and_trim();
+    let mut cluster = lose_commits();
+    trim_without_holder(&cluster);
+    let evidence = oldest_segment(&cluster, HOLDER);
     cluster.launch(HOLDER);
     cluster.wait_for_critical_finding(ALARM);
     cluster.wait_for_log(HOLDER, "which the snapshot of broker");
     wait_for_pause(&cluster);
-    assert!(has_first_segment(&cluster, HOLDER));
+    assert!(evidence.exists());
 }
 
 #[test]
 fn repair_does_not_replace_lost_commits() {
-    let mut cluster = lose_commits_and_trim();
+    let mut cluster = lose_commits();
+    trim_without_holder(&cluster);
+    let evidence = oldest_segment(&cluster, HOLDER);
     for file in fs::read_dir(cluster.path("made/broker-1")).unwrap().map(Result::unwrap) {
         if file.file_name().to_str().unwrap().starts_with("checkpoint-") {
             fs::remove_file(file.path()).unwrap();
@@ -205,7 +217,21 @@ fn repair_does_not_replace_lost_commits() {
     }
     cluster.launch(HOLDER);
     cluster.wait_for_log(HOLDER, "this broker is quarantined");
-    assert!(has_first_segment(&cluster, HOLDER));
+    assert!(evidence.exists());
+}
+
+#[test]
+fn snapshot_does_not_quarantine_a_broker_whose_last_write_is_that_of_a_recovery() {
+    let mut cluster = commit_on_two_brokers();
+    recover_from_holder(&mut cluster);
+    (0..3).for_each(|broker| cluster.launch(broker));
+    cluster.wait_until_converged();
+    stop(&mut cluster, HOLDER);
+    trim_without_holder(&cluster);
+
+    cluster.launch(HOLDER);
+    cluster.wait_for_log(HOLDER, "installed the checkpoint");
+    cluster.wait_until_converged();
 }
 
 #[test]

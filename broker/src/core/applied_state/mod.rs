@@ -19,7 +19,7 @@ pub mod snapshot;
 mod snapshot_receiver;
 pub(super) mod sparse_index;
 pub(super) mod state_pins;
-pub(super) mod term_history;
+mod term_history;
 pub(super) mod topic_trimmer;
 pub(super) mod transfer_holds;
 pub(super) mod value_reader;

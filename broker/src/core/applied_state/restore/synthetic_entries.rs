@@ -78,6 +78,8 @@ impl SyntheticEntries {
     fn write_entry(&mut self, writer: &mut LogWriter<'_>) -> Result<(), RestoreFailure> {
         let last = writer.last_entry();
         let data = encode_entry_data(self.header, &std::mem::take(&mut self.effects));
+        // No broker applies this entry, but each has it as committed, and looks for it in later snapshots.
+        self.start.indexes.terms.record_entry(last.index + 1, last.term, self.header.wall_ms);
         writer.append(Entry { index: last.index + 1, term: last.term, kind: EntryKind::Normal, data })
     }
 
