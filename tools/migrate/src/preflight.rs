@@ -6,7 +6,7 @@ use sequor_migrate_state::MigrationScript;
 use crate::{
     migration_files::{MigrationDirectory, resembles_down_marker, resembles_up_marker},
     placeholders::Placeholders,
-    sql_splitter::{Dialect, SqlError, line_number_at, statement_spans},
+    sql_splitter::{Dialect, ScriptPart, SqlError, line_number_at, statement_spans},
     target_database::{
         TargetDatabase,
         foreign_history::{ForeignHistory, is_created_by},
@@ -39,7 +39,8 @@ impl PreflightArgs {
         target: &mut TargetDatabase,
         pending: &[&MigrationScript],
     ) -> Result<Vec<ForeignHistory>, CliError> {
-        if self.ignore_history {
+        // Applications run `up` at every start, so that case reads the catalog only after an adoption.
+        if self.ignore_history || pending.is_empty() && target.read_adoptions().await?.is_empty() {
             return Ok(Vec::new());
         }
 
@@ -105,7 +106,7 @@ fn foreign_history_error(target: &TargetDatabase, history: &ForeignHistory, prob
     ))
 }
 
-/// Checks that the runner can run `script`, without executing it. Syntax errors are left to the database.
+/// Checks that the runner can run `script`, and returns its parts. Syntax errors are left to the database.
 ///
 /// # Errors
 /// Returns the file and the line of the first obstacle. Without a `directory`, the script's name replaces the file.
@@ -114,14 +115,13 @@ pub(crate) fn validate_script(
     directory: Option<&MigrationDirectory>,
     placeholders: &Placeholders,
     dialect: Dialect,
-) -> Result<(), CliError> {
+) -> Result<Vec<ScriptPart>, CliError> {
     let checked = check_no_down_section(&script.up, dialect)
         .and_then(|()| placeholders.substitute_and_split(&script.name, &script.up, dialect));
-    let Err(error) = checked else { return Ok(()) };
 
     let path = directory.and_then(|directory| directory.paths.get(&script.name));
     let origin = path.map_or(script.name.clone(), |path| path.display().to_string());
-    Err(CliExitCode::Usage.with_message(format!("{origin}: {error}")))
+    checked.map_err(|error| CliExitCode::Usage.with_message(format!("{origin}: {error}")))
 }
 
 /// Rejects an up script in which statements follow a comment that looks like the heading of a down section.

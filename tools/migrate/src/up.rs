@@ -210,13 +210,10 @@ impl<'a> UpCommand<'a> {
             self.args.preflight.check_empty_or_migrated(target).await?;
         }
         for script in &pending {
-            validate_script(script, self.directory, placeholders, target.dialect())?;
+            let parts = validate_script(script, self.directory, placeholders, target.dialect())?;
             let state = states.get(&script.name).filter(|state| !state.is_done);
-            placeholders
-                .substitute_and_split(&script.name, &script.up, target.dialect())
-                .and_then(|parts| {
-                    target.check_session(&parts, state.map_or(0, |state| state.applied_part_count))
-                })
+            target
+                .check_session(&parts, state.map_or(0, |state| state.applied_part_count))
                 .map_err(|error| CliExitCode::Usage.with_message(format!("{}: {error}", script.name)))?;
         }
         Ok(pending)

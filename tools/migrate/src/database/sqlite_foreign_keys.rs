@@ -34,11 +34,10 @@ pub(super) fn run_script(
         if setting.is_none() && missing_before.is_none() && depends_on_foreign_keys(statement) {
             missing_before = Some(missing_parent_rows(connection)?);
         }
-        if setting == Some(true)
-            && let Some(table) = dropped_table(statement)
-        {
-            let next_drops: Vec<_> = statements[at..].iter().map_while(dropped_table).collect();
-            check_drop_keeps_rows(connection, table, &next_drops)?;
+        // Consecutive drops are checked before the first one, whose cascade continues through the other tables.
+        if setting == Some(true) && statements[..at].last().and_then(dropped_table).is_none() {
+            let drops: Vec<_> = statements[at..].iter().map_while(dropped_table).collect();
+            drops.iter().try_for_each(|table| check_drop_keeps_rows(connection, table, &drops))?;
         }
         run(connection, statement.text)?;
     }

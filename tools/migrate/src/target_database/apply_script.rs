@@ -146,7 +146,7 @@ impl TargetDatabase {
                 Some(statement) => {
                     let found = self.apply_standalone(statement, (plan, at), evidence_before.take()).await?;
                     resolution = found.or(resolution);
-                    self.run_fenced("", &done).await?;
+                    self.run_fenced(&done).await?;
                 }
                 None => self.run_fenced_part(&plan.parts, at, &done).await?,
             }
@@ -154,7 +154,7 @@ impl TargetDatabase {
         }
 
         if first >= plan.parts.len() {
-            self.run_fenced("", &self.record_progress_sql(plan, plan.parts.len(), None)).await?;
+            self.run_fenced(&self.record_progress_sql(plan, plan.parts.len(), None)).await?;
         }
         Ok(resolution)
     }
@@ -180,7 +180,7 @@ impl TargetDatabase {
                 ScriptPlan { script: &script.name, up_script_digest: placeholders.digest(script), parts };
             statements.push(self.record_progress_sql(&plan, plan.parts.len(), None));
         }
-        self.run_fenced("", &statements.join("; ")).await
+        self.run_fenced(&statements.join("; ")).await
     }
 
     /// Records an operator's resolution of an in-doubt standalone statement.
@@ -204,7 +204,7 @@ impl TargetDatabase {
             up_script_digest,
             parts: placeholders.substitute_and_split(&script.name, text, self.dialect())?,
         };
-        self.run_fenced("", &self.record_progress_sql(&plan, before + usize::from(is_done), None)).await
+        self.run_fenced(&self.record_progress_sql(&plan, before + usize::from(is_done), None)).await
     }
 
     /// Returns the SQL that records `parts` applied parts in the history table. If `evidence_before` is given, also

@@ -200,8 +200,7 @@ impl TargetDatabase {
         self.renew_session().await?;
         for ForeignHistory { table, digest, adoption, .. } in self.read_foreign_histories(&[]).await? {
             if let Some(adoption) = adoption.filter(|_| tables.contains(&table)) {
-                self.run_fenced("", &self.record_adoption_sql(&table, &Adoption { digest, ..adoption }))
-                    .await?;
+                self.run_fenced(&self.record_adoption_sql(&table, &Adoption { digest, ..adoption })).await?;
             }
         }
         Ok(())
@@ -286,7 +285,7 @@ impl TargetDatabase {
     }
 
     /// Returns the adoptions of this migration set, by table.
-    async fn read_adoptions(&mut self) -> Result<BTreeMap<String, Adoption>, DatabaseError> {
+    pub(crate) async fn read_adoptions(&mut self) -> Result<BTreeMap<String, Adoption>, DatabaseError> {
         if !self.has_history_table().await? {
             return Ok(BTreeMap::new());
         }

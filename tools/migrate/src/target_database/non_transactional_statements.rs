@@ -54,7 +54,7 @@ impl TargetDatabase {
 
         let before = self.hash_object_definitions(check).await?;
         let started = self.record_progress_sql(plan, at, Some(&before));
-        self.run_fenced("", &started).await?;
+        self.run_fenced(&started).await?;
 
         let ran = self.execute_standalone(sql, check).await;
         if let Err(ApplyScriptError::Database(DatabaseError::Rejected(_) | DatabaseError::Locked(_))) = ran {
@@ -66,7 +66,7 @@ impl TargetDatabase {
             let is_partly_applied =
                 *check == OutcomeCheck::NonAtomic || self.hash_object_definitions(check).await? != before;
             let stopped = self.record_progress_sql(plan, at, is_partly_applied.then_some(""));
-            self.run_fenced("", &stopped).await?;
+            self.run_fenced(&stopped).await?;
         }
         ran.map(|()| None)
     }

@@ -69,14 +69,13 @@ impl TargetDatabase {
         words.map(str::to_lowercase).any(|word| word == "lock_timeout" || word == "lock_wait_timeout")
     }
 
-    /// Runs one transaction that checks the fencing token, executes `sql`, and updates the history table with
-    /// `history_sql`. If a statement waits too long for a lock, rolls back and retries, because readers of the table
-    /// would queue behind it.
-    pub(super) async fn run_fenced(&mut self, sql: &str, history_sql: &str) -> Result<(), ApplyScriptError> {
-        self.run_fenced_part(&[ScriptPart::Transactional(sql.to_owned())], 0, history_sql).await
+    /// Updates the history table in one transaction that checks the fencing token.
+    pub(super) async fn run_fenced(&mut self, history_sql: &str) -> Result<(), ApplyScriptError> {
+        self.run_fenced_part(&[ScriptPart::Transactional(String::new())], 0, history_sql).await
     }
 
-    /// Runs the part `at` of a script as [`TargetDatabase::run_fenced`] does.
+    /// Like [`Self::run_fenced`], but first executes the part `at` of a script. If a statement waits too long for a
+    /// lock, rolls back and retries, because readers of the table would queue behind it.
     pub(super) async fn run_fenced_part(
         &mut self,
         parts: &[ScriptPart],
