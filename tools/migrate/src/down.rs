@@ -18,7 +18,7 @@ use crate::{
     database::DatabaseAddress,
     lock_wait::acquire_runner,
     migration_files::ScriptDirectives,
-    options::{MigrationSetArgs, TargetArgs, parse_script_name},
+    options::{MigrationSetArgs, ResumeArgs, TargetArgs, parse_script_name},
     reconcile_with_database,
     up::{nothing_published_error, script_position},
 };
@@ -39,6 +39,8 @@ pub(crate) struct DownArgs {
     /// Revert all scripts after this one.
     #[arg(long, value_name = "SCRIPT", value_parser = parse_script_name)]
     to: Option<String>,
+    #[command(flatten)]
+    resume: ResumeArgs,
 }
 
 #[derive(Debug, clap::Args)]
@@ -124,7 +126,7 @@ pub(crate) async fn revert(args: DownArgs, client: &Client) -> Result<(), CliErr
             let context = format!("{script} in {database}");
             with_wait_notices(
                 &context,
-                target.revert_script(&script, down, &states[&script], &db_state.placeholders),
+                target.revert_script(&script, down, &states[&script], &db_state.placeholders, &args.resume),
             )
             .await
             .context(|| context)?;

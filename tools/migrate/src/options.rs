@@ -97,3 +97,11 @@ impl TypedValueParser for AddressParser {
         all.map(DatabaseAddresses).map_err(|error| invalid(error.to_string()))
     }
 }
+
+/// The options for a script that was interrupted.
+#[derive(Debug, clap::Args)]
+pub(crate) struct ResumeArgs {
+    /// Resume this interrupted script without the session state that its routines, triggers or blocks have created.
+    #[arg(long, value_name = "SCRIPT", value_parser = parse_script_name)]
+    pub(crate) resume_in_new_session: Option<String>,
+}

@@ -30,7 +30,7 @@ use crate::{
     database::{DatabaseAddress, DatabaseError},
     lock_wait::{POLL_INTERVAL, acquire_runner, is_outage},
     migration_files::{MigrationDirectory, ScriptDirectives},
-    options::{MigrationSetArgs, TargetArgs, parse_script_name},
+    options::{MigrationSetArgs, ResumeArgs, TargetArgs, parse_script_name},
     preflight::{PreflightArgs, check_no_unexplained_history, validate_script},
     publish_scripts::{PublishError, ScriptDiff, has_different_down_script, match_published_migrations},
     reconcile_with_database::DatabaseState,
@@ -70,6 +70,8 @@ pub(crate) struct UpArgs {
     until: Option<String>,
     #[command(flatten)]
     preflight: PreflightArgs,
+    #[command(flatten)]
+    resume: ResumeArgs,
     /// Only check the pending scripts, and print their names.
     #[arg(long)]
     dry_run: bool,
@@ -519,8 +521,12 @@ impl<'a> UpCommand<'a> {
 
         let adopted_tables = target.adopted_tables_in(&migration.script).await?;
         let started_at = Instant::now();
-        let applying =
-            target.apply(&migration.script, db_state.script_states.get(script), &db_state.placeholders);
+        let applying = target.apply(
+            &migration.script,
+            db_state.script_states.get(script),
+            &db_state.placeholders,
+            &self.args.resume,
+        );
         let applied = tokio::select! {
             applied = with_wait_notices(&context, applying) => applied,
             () = run.lock_lost() => return Err(CliExitCode::Precondition.with_message(
@@ -580,6 +586,7 @@ async fn record_script_failed(
         ApplyScriptError::Sql(_)
             | ApplyScriptError::NonTransactionalTable(_)
             | ApplyScriptError::AppliedPartChanged
+            | ApplyScriptError::SessionLost { .. }
             | ApplyScriptError::Database(DatabaseError::Rejected(_) | DatabaseError::Locked(_))
     );
 

@@ -70,7 +70,27 @@ fn row_without_a_script_makes_every_pending_script_unclear() {
     let env = with_history(&[SCRIPTS[0], ("7_renamed.sql", DOUBLE)], &["1", "2"]);
     expect_refusal(&env, "sqlite", "", "the row 2 has no script");
     expect_refusal(&env, "sqlite", "--ignore-row 2", "unless the row 2 stands for it");
-    assert_eq!(balance_after_adopt_and_up(&env, "sqlite", "--ignore-row 2 --applied 7_renamed"), "5");
+    assert_eq!(
+        balance_after_adopt_and_up(&env, "sqlite", "--ignore-row 2 --applied 1_create --applied 7_renamed"),
+        "5"
+    );
+    env.shutdown();
+}
+
+#[test]
+fn script_that_reuses_a_number_after_a_squash_is_not_skipped() {
+    let env = TestEnv::new(&SCRIPTS);
+    env.query(
+        "sqlite",
+        &format!(
+            "{CREATE} CREATE TABLE goose_db_version (id integer PRIMARY KEY, version_id int, is_applied int DEFAULT 1,
+             tstamp text); INSERT INTO goose_db_version (version_id) VALUES (0), (1), (2), (3), (4);"
+        ),
+    );
+    expect_refusal(&env, "sqlite", "--ignore-row 4", "3_increment may reuse the number");
+    expect_refusal(&env, "sqlite", "--ignore-row 4 --pending 3_increment", "2_double may reuse the number");
+    let options = "--ignore-row 4 --applied 2_double --pending 3_increment";
+    assert_eq!(balance_after_adopt_and_up(&env, "sqlite", options), "6");
     env.shutdown();
 }
 
@@ -167,7 +187,7 @@ fn table_that_looks_like_a_history_stops_up_unless_a_script_creates_it_or_it_is_
 #[test]
 fn script_that_is_restored_after_the_adoption_does_not_run_again() {
     let env = with_history(&SCRIPTS[..1], &["1", "2"]);
-    run_and_assert_success(&mut adopt(&env, "sqlite", "--ignore-row 2"));
+    run_and_assert_success(&mut adopt(&env, "sqlite", "--ignore-row 2 --applied 1_create"));
     env.write_script("2_double.sql", DOUBLE);
     expect_rejection(&mut env.up_command("sqlite"), "which covers 2_double");
     expect_rejection(&mut adopt(&env, "sqlite", ""), "pass --applied 2_double");

@@ -48,6 +48,8 @@ struct Case {
     fix: Option<[String; 2]>,
     /// The same for a script whose resumption is refused.
     fix_to_resume: Option<[String; 2]>,
+    /// The stored code because of which the resumption needs `--resume-in-new-session`.
+    session_changed_by: Option<String>,
 }
 
 struct Fixture {
@@ -217,8 +219,15 @@ impl Fixture {
             assert_failure(self.up(&scripts), "gate");
             self.shell("ALTER TABLE closed RENAME TO gate;");
             if let Some(fix) = &case.fix_to_resume {
-                assert_failure(self.up(&scripts), "Create or set it again");
+                assert_failure(
+                    self.up(&scripts),
+                    case.session_changed_by.as_deref().unwrap_or("Create or set it again"),
+                );
                 scripts = replace(&scripts, fix);
+            }
+            if case.session_changed_by.is_some() {
+                assert_failure(self.up(&scripts), "pass --resume-in-new-session");
+                assert_success(self.command("up").args(["--resume-in-new-session", "1_s"]).output().unwrap());
             }
             assert_success(self.up(&scripts));
             // SQLite quotes the name of a renamed table.

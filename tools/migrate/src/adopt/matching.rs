@@ -59,6 +59,7 @@ pub(super) struct Matcher<'a, 'h> {
     history: &'h ForeignHistory,
     /// The scripts in the directory's order, each with its version for that tool.
     scripts: Vec<(&'a MigrationScript, Version)>,
+    scheme: VersionScheme,
     checksums: Checksums,
     /// The position of the last script that a row covers, apart from the repeatable ones.
     last_covered: Option<usize>,
@@ -85,7 +86,7 @@ impl<'a, 'h> Matcher<'a, 'h> {
             row.kind != RowKind::Baseline && scripts.iter().all(|(_, version)| *version != row.version)
         };
         let unmatched_rows = history.rows.iter().filter(is_unmatched).collect();
-        Self { history, scripts, checksums, last_covered, last_adopted, unmatched_rows }
+        Self { history, scripts, scheme, checksums, last_covered, last_adopted, unmatched_rows }
     }
 
     /// Matches the history. `is_recorded` says whether sequor's own history has a script, which then takes precedence.
@@ -117,7 +118,7 @@ impl<'a, 'h> Matcher<'a, 'h> {
                 }
                 continue;
             }
-            match self.verdict(at) {
+            match self.verdict(at, resolutions) {
                 Verdict::Applied => _ = result.applied.insert(name),
                 Verdict::Pending => {}
                 Verdict::Unclear(reason) => {
@@ -135,7 +136,7 @@ impl<'a, 'h> Matcher<'a, 'h> {
         self.history.rows.iter().filter(|row| row.covers(script, version)).collect()
     }
 
-    fn verdict(&self, at: usize) -> Verdict {
+    fn verdict(&self, at: usize, resolutions: &Resolutions) -> Verdict {
         let (script, version) = &self.scripts[at];
         let mut rows = self.rows_covering(at);
         if rows.is_empty() {
@@ -164,7 +165,30 @@ impl<'a, 'h> Matcher<'a, 'h> {
             None if Some(at) <= self.last_adopted || self.history.is_unchanged_since_adoption() => {
                 "was added, reverted or left pending after the last adoption".to_owned()
             }
-            None => return Verdict::Applied,
+            None if rows.iter().any(|row| row.checksum.is_some()) => return Verdict::Applied,
+            None => match self.row_suggesting_reuse(at, resolutions) {
+                Some(row) => {
+                    format!("may reuse the number of a squashed script, as the later row {} has none", row.id)
+                }
+                None => return Verdict::Applied,
+            },
+        })
+    }
+
+    /// Returns a later row without a script. After a squash, new scripts may have taken the numbers before that row,
+    /// unless the user confirms that one between the two is applied.
+    fn row_suggesting_reuse(&self, at: usize, resolutions: &Resolutions) -> Option<&'h HistoryRow> {
+        if matches!(self.scheme, VersionScheme::Name) || self.scripts[at].0.is_repeatable() {
+            return None;
+        }
+        self.unmatched_rows.iter().copied().find(|row| {
+            let precedes = |version: &Version| match (version, &row.version) {
+                (Version::Text(own), Version::Text(other)) => (own.len(), own) < (other.len(), other),
+                (own, other) => own < other,
+            };
+            let mut between = self.scripts[at..].iter().take_while(|(_, version)| precedes(version));
+            between.next().is_some()
+                && between.all(|(script, _)| resolutions.is_applied(script) != Some(true))
         })
     }
 

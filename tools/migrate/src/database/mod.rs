@@ -9,6 +9,7 @@
 //! | `sqlite_foreign_keys.rs` | SQLite's foreign key setting and checks |
 //! | `mariadb.rs` | MariaDB and MySQL |
 //! | `shared_driver_types.rs` | shared by all drivers: query results, errors and quoting |
+//! | `stored_code.rs` | the sources of routines and triggers |
 //! | `url.rs` | the options and the password in a URL |
 //! | `libpq_options.rs` | PostgreSQL's connection options and TLS settings |
 
@@ -19,6 +20,7 @@ mod postgres_session;
 mod shared_driver_types;
 mod sqlite;
 mod sqlite_foreign_keys;
+mod stored_code;
 mod url;
 
 use std::path::PathBuf;

@@ -7,11 +7,7 @@
 use std::collections::BTreeSet;
 
 use super::{DatabaseError, QueryResult, postgres::PostgresConnection};
-use crate::sql_splitter::{
-    Dialect, STATEMENT_SEPARATOR,
-    postgres::{called_routines, inspect_routine, reset_setting},
-    split_statements,
-};
+use crate::sql_splitter::{Dialect, STATEMENT_SEPARATOR, postgres::reset_setting, split_statements};
 
 /// The settings on which the runner's own statements depend. Setting the first one resets the second.
 const RUNNER_SETTINGS: [&str; 4] =
@@ -22,7 +18,7 @@ const CHANGED_SETTINGS: &str =
     "pg_catalog.pg_settings WHERE source = 'session' AND name !~ '^transaction_(iso|read|def)'";
 
 /// The routines of PostgreSQL itself have lower OIDs. A body in standard SQL is stored parsed, without its source.
-const USER_ROUTINES: &str = "\
+pub(super) const USER_ROUTINES: &str = "\
     (SELECT oid, proname, COALESCE(NULLIF(prosrc, ''), pg_get_functiondef(oid)) AS prosrc FROM pg_proc) routines \
     WHERE oid >= 16384";
 
@@ -212,39 +208,6 @@ impl PostgresConnection {
                  schema. Add `?schema=NAME` to the database URL, with the schema of {history_table}"
             ))),
         }
-    }
-
-    /// Checks that `sql` calls no routine that leaves state in a pooled session. The runner can neither pass such state
-    /// to a later part, nor remove it after a standalone statement.
-    ///
-    /// # Errors
-    /// Returns [`DatabaseError::Rejected`] if the source of a routine shows that it does.
-    pub(crate) async fn check_called_routines(&mut self, sql: &str) -> Result<(), DatabaseError> {
-        if !self.session.is_pooled {
-            return Ok(());
-        }
-
-        let mut seen = called_routines(sql);
-        let mut unchecked: Vec<_> = seen.iter().cloned().collect();
-        while !unchecked.is_empty() {
-            let names: Vec<_> = std::mem::take(&mut unchecked).iter().map(|name| quote(name)).collect();
-            let query = format!(
-                "SELECT proname, prosrc FROM {USER_ROUTINES} AND lower(proname) IN ({})",
-                names.join(", ")
-            );
-            for row in self.run(&query).await?.rows {
-                let [Some(name), Some(source)] = &row[..] else { continue };
-                let (leaves_state, called) = inspect_routine(source);
-                if leaves_state {
-                    return Err(DatabaseError::Rejected(format!(
-                        "the routine {name} changes the session, which behind a pooler does not last beyond a commit. \
-                         Connect directly to the server"
-                    )));
-                }
-                unchecked.extend(called.into_iter().filter(|name| seen.insert(name.clone())));
-            }
-        }
-        Ok(())
     }
 
     async fn save_state(&mut self, script: &str) -> Result<SavedState, DatabaseError> {

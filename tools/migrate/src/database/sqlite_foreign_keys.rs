@@ -11,7 +11,7 @@ use rusqlite::{Connection, config::DbConfig};
 use super::{DatabaseError, quote_literal, sqlite::run};
 use crate::sql_splitter::{
     Dialect, split_statements,
-    sqlite::{depends_on_foreign_keys, dropped_table, foreign_keys_setting},
+    sqlite::{RESET_FOREIGN_KEYS, depends_on_foreign_keys, dropped_table, foreign_keys_setting},
 };
 
 /// Executes statements of a script. `setting` is the value that the script has assigned to `PRAGMA foreign_keys` so
@@ -27,7 +27,7 @@ pub(super) fn run_script(
         if let Some(is_on) = foreign_keys_setting(statement) {
             // Unlike the PRAGMA, this call also works in a transaction.
             connection.set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_FKEY, is_on)?;
-            setting = Some(is_on);
+            setting = (statement.text != RESET_FOREIGN_KEYS).then_some(is_on);
             continue;
         }
 

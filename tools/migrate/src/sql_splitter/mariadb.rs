@@ -146,7 +146,7 @@ fn outcome_check_for_objects(kind: ObjectKind, names: Vec<(Option<String>, Strin
 }
 
 /// Parses the leading list of object names, separated by commas or TO.
-fn parse_object_names(tokens: &[Token]) -> Vec<(Option<String>, String)> {
+pub(super) fn parse_object_names(tokens: &[Token]) -> Vec<(Option<String>, String)> {
     let is_skipped = |token: &&Token| matches!(unquoted_word(token), "IF" | "NOT" | "EXISTS" | "TO" | "AS");
     let mut rest = tokens.iter().skip_while(is_skipped).peekable();
     let name = |token: Option<&Token>| match token {
@@ -165,64 +165,6 @@ fn parse_object_names(tokens: &[Token]) -> Vec<(Option<String>, String)> {
         }
     }
     all
-}
-
-/// The session state that a script has created: each name, with the part of the script that created it.
-#[derive(Debug, Default)]
-pub(super) struct SessionState(Vec<(String, usize)>);
-
-impl SessionState {
-    /// Records the session state that the script's next statement creates, and checks the state that it uses.
-    ///
-    /// # Errors
-    /// Fails if the statement uses session state that a runner would lack if it resumed at this part.
-    pub(super) fn track_statement(
-        &mut self,
-        tokens: &[Token],
-        part: usize,
-        line: usize,
-    ) -> Result<(), SqlError> {
-        let mentioned: Vec<String> =
-            (0..tokens.len()).filter_map(|at| uppercase_name_at(tokens, at)).collect();
-        let lost = self.0.iter().find(|(name, since)| *since != part && mentioned.contains(name));
-        if let Some((name, _)) = lost {
-            return Err(SqlError::SessionStateLost { line, name: name.to_lowercase() });
-        }
-
-        let has = |word: &str| mentioned.iter().any(|name| name == word);
-        let reads = (has("SELECT") && !has("INFORMATION_SCHEMA"))
-            || ["LAST_INSERT_ID", "ROW_COUNT", "UUID", "RAND", "NOW"].into_iter().any(has);
-        match unquoted_word(&tokens[0]) {
-            "CREATE" if has("TEMPORARY") => {
-                let at = tokens
-                    .iter()
-                    .position(|token| unquoted_word(token) == "TABLE")
-                    .map_or(tokens.len(), |at| at + 1);
-                self.0.extend(
-                    parse_object_names(&tokens[at..])
-                        .into_iter()
-                        .take(1)
-                        .map(|(_, name)| (name.to_uppercase(), part)),
-                );
-            }
-            "INSERT" => {
-                let id = ("LAST_INSERT_ID".to_owned(), part);
-                // Skip duplicates: a dump has thousands of INSERTs.
-                if self.0.last() != Some(&id) {
-                    self.0.push(id);
-                }
-            }
-            // A SET that reads no data needs no tracking, because a resuming runner replays it.
-            "SET" if !reads => {}
-            "SELECT" | "WITH" if !has("INTO") && !tokens.contains(&Token::Symbol(b':')) => {}
-            "SET" | "SELECT" | "WITH" => {
-                let variables = mentioned.into_iter().filter(|name| name.starts_with('@'));
-                self.0.extend(variables.map(|name| (name, part)));
-            }
-            _ => {}
-        }
-        Ok(())
-    }
 }
 
 /// Returns the name at token `at` in uppercase, with a leading `@` for a user variable.
@@ -402,7 +344,10 @@ mod tests {
             "CREATE TEMPORARY TABLE t (a int); DROP TABLE b; SELECT * FROM t",
             "INSERT INTO a VALUES (1); DROP TABLE b; INSERT INTO c VALUES (LAST_INSERT_ID())",
         ] {
-            assert!(matches!(split_parts(lost), Err(SqlError::SessionStateLost { line: 1, .. })), "{lost}");
+            assert!(
+                split_parts(lost).unwrap_err().to_string().contains("does not last beyond a commit"),
+                "{lost}"
+            );
             assert!(
                 split_parts(&lost.replace("CREATE TABLE c (d int);", "").replace("DROP TABLE b;", ""))
                     .is_ok()

@@ -10,6 +10,7 @@ pub(crate) mod postgres;
 mod session_state;
 pub(crate) mod sqlite;
 mod statement;
+pub(crate) mod stored_code;
 
 use std::ops::Range;
 
@@ -125,18 +126,6 @@ pub(crate) enum SqlError {
         /// The reason, and what to do.
         advice: String,
     },
-    /// A statement depends on session state that would be lost if another runner resumed after a crash.
-    #[error(
-        "line {line} uses {name}, which is session state from an earlier statement. A statement between them \
-         commits the transaction, so after a crash the next runner would resume without that state. Move both \
-         statements before or after the one that commits"
-    )]
-    SessionStateLost {
-        /// The 1-based line number.
-        line: usize,
-        /// The name of the temporary table, variable or other session state.
-        name: String,
-    },
     /// A block comment is not terminated, and would hide the rest of the script.
     #[error("the comment that starts on line {line} is not terminated")]
     UnterminatedComment {
@@ -196,8 +185,8 @@ pub(crate) fn split_script(
     dialect: Dialect,
 ) -> Result<Vec<ScriptPart>, SqlError> {
     let mut parts = Vec::new();
-    let mut mariadb_session = mariadb::SessionState::default();
-    let mut postgres_session = postgres::SessionState::default();
+    // The error for a SET LOCAL without BEGIN, which is raised if a standalone statement ends its transaction.
+    let mut local_setting = None;
     // The line of a BEGIN whose COMMIT is still to come.
     let mut begin_line = None;
     let mut is_part_open = false;
@@ -206,7 +195,7 @@ pub(crate) fn split_script(
     let mut has_table_locks = false;
     let mut is_in_preamble = false;
     for statement in split_statements(script, dialect)? {
-        let Statement { text, line_number: line, ref tokens, .. } = statement;
+        let Statement { mut text, line_number: line, ref tokens, .. } = statement;
         let words: Vec<_> = tokens.iter().take(4).map(unquoted_word).collect();
         let words = words.strip_suffix(&["TRANSACTION"]).or(words.strip_suffix(&["WORK"])).unwrap_or(&words);
         match (words, begin_line) {
@@ -217,13 +206,14 @@ pub(crate) fn split_script(
             }
             (["COMMIT" | "END"], Some(_)) => {
                 begin_line = None;
+                pragmas.end_transaction();
                 is_part_open = false;
                 continue;
             }
             _ => check_statement(&statement, script)?,
         }
-        if dialect == Dialect::Sqlite && !pragmas.track_statement(&statement, begin_line.is_some())? {
-            continue;
+        if dialect == Dialect::Sqlite {
+            text = pragmas.track_statement(&statement, begin_line.is_some())?;
         }
 
         let is_preamble = dialect == Dialect::Mariadb
@@ -259,18 +249,11 @@ pub(crate) fn split_script(
             has_table_locks = statement.word(0) == "LOCK";
         }
 
-        match dialect {
-            Dialect::Mariadb => mariadb_session.track_statement(tokens, parts.len(), line)?,
-            Dialect::Postgres => {
-                let is_implicit_transaction = begin_line.is_none() && !no_transaction;
-                postgres_session.track_statement(
-                    &statement,
-                    is_standalone,
-                    is_implicit_transaction,
-                    parts.len(),
-                )?;
-            }
-            Dialect::Sqlite => {}
+        if let Some(error) = local_setting.take_if(|_| is_standalone) {
+            return Err(error);
+        }
+        if dialect == Dialect::Postgres && begin_line.is_none() && !no_transaction {
+            local_setting = postgres::local_setting_error(&statement).or(local_setting);
         }
     }
 

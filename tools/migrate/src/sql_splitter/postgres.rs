@@ -11,10 +11,12 @@ use std::collections::BTreeSet;
 use super::{
     Dialect, OutcomeCheck, STATEMENT_SEPARATOR, ScriptPart, SqlError, Statement, Token, identifier_text,
     session_state::{names, statements_of, temporary_object},
-    split_statements, unquoted_word,
+    split_statements,
+    stored_code::{block_source, string_content},
+    unquoted_word,
 };
 
-const SESSION_LOCK_FUNCTIONS: [&str; 4] =
+pub(super) const SESSION_LOCK_FUNCTIONS: [&str; 4] =
     ["PG_ADVISORY_LOCK", "PG_ADVISORY_LOCK_SHARED", "PG_TRY_ADVISORY_LOCK", "PG_TRY_ADVISORY_LOCK_SHARED"];
 
 /// Returns the outcome check for a statement that cannot run in a transaction, or `None` if it can.
@@ -84,64 +86,14 @@ fn name_after_keyword(tokens: &[Token], word: &str) -> Option<String> {
     }
 }
 
-/// The session state that a script has created so far.
-#[derive(Debug, Default)]
-pub(super) struct SessionState {
-    /// The error for a `SET LOCAL` without `BEGIN`, which is raised if a standalone statement ends its transaction.
-    local_setting: Option<SqlError>,
-    /// Temporary tables and prepared statements, each with the part of the script that created it.
-    temporary_objects: Vec<(String, usize)>,
-}
-
-impl SessionState {
-    /// Records the session state that the script's next statement creates, and checks the state that it uses.
-    ///
-    /// # Errors
-    /// Fails if the statement depends on session state that the runner cannot provide.
-    pub(super) fn track_statement(
-        &mut self,
-        statement: &Statement<'_>,
-        is_standalone: bool,
-        is_implicit_transaction: bool,
-        part: usize,
-    ) -> Result<(), SqlError> {
-        if let Some(error) = self.local_setting.take_if(|_| is_standalone) {
-            return Err(error);
-        }
-        if is_implicit_transaction
-            && statement.starts_with(&["SET", "LOCAL"])
-            && !statement.word(2).ends_with("_TIMEOUT")
-            && can_change_outcome(&setting_name(statement))
-        {
-            let advice =
-                "a later statement cannot run in a transaction, so the setting would end early. Remove LOCAL";
-            self.local_setting = Some(statement.unsupported(advice));
-        }
-
-        let tokens = &statement.tokens;
-        let line = statement.line_number;
-        let names: Vec<&str> = tokens.iter().map(identifier_text).collect();
-        let is_named = |created: &str| names.iter().any(|name| name.eq_ignore_ascii_case(created));
-        let lost = self.temporary_objects.iter().find(|(created, since)| *since != part && is_named(created));
-        if let Some((name, _)) = lost {
-            return Err(SqlError::SessionStateLost { line, name: name.to_lowercase() });
-        }
-
-        let at = |number: usize| names.get(number).copied().unwrap_or("");
-        let position = |word: &str| names.iter().position(|name| *name == word);
-        match at(0) {
-            "CREATE" if ["TEMP", "TEMPORARY"].contains(&at(1)) || ["TEMP", "TEMPORARY"].contains(&at(2)) => {
-                let kinds = ["TABLE", "VIEW", "SEQUENCE"];
-                let kind = kinds.into_iter().filter_map(position).min();
-                let rest = kind.map_or(&[][..], |kind| &names[kind + 1..]);
-                let created = rest.iter().find(|name| !["IF", "NOT", "EXISTS"].contains(name));
-                self.temporary_objects.extend(created.map(|name| ((*name).to_owned(), part)));
-            }
-            "PREPARE" => self.temporary_objects.push((at(1).to_owned(), part)),
-            _ => {}
-        }
-        Ok(())
-    }
+/// If a statement is a `SET LOCAL` that can change results, returns the error for an early end of its transaction.
+pub(super) fn local_setting_error(statement: &Statement<'_>) -> Option<SqlError> {
+    let advice =
+        "a later statement cannot run in a transaction, so the setting would end early. Remove LOCAL";
+    let is_relevant = statement.starts_with(&["SET", "LOCAL"])
+        && !statement.word(2).ends_with("_TIMEOUT")
+        && can_change_outcome(&setting_name(statement));
+    is_relevant.then(|| statement.unsupported(advice))
 }
 
 /// Returns whether a statement only changes settings for the rest of the session, so that it can be replayed.
@@ -174,7 +126,7 @@ pub(super) fn is_session_setting(statement: &Statement<'_>) -> bool {
 }
 
 /// Returns whether `tokens` call `set_config` for the session. Its last argument is true for a local setting.
-fn calls_set_config(tokens: &[Token]) -> bool {
+pub(super) fn calls_set_config(tokens: &[Token]) -> bool {
     tokens.split(|token| unquoted_word(token) == "SET_CONFIG").skip(1).any(|call| {
         let mut depth = 0;
         let arguments = call.iter().take_while(|token| {
@@ -257,24 +209,10 @@ fn leaves_session_state(block: &Statement<'_>) -> bool {
         || words.iter().any(|word| SESSION_LOCK_FUNCTIONS.contains(word))
 }
 
-/// Returns whether the routine with this source may leave session state, and the routines that it may call.
-pub(crate) fn inspect_routine(source: &str) -> (bool, BTreeSet<String>) {
+/// Returns whether the source of a routine shows that it leaves state in its session.
+pub(crate) fn routine_leaves_session_state(source: &str) -> bool {
     let sql = format!("DO $sequor$ BEGIN {source}\n$sequor$");
-    let blocks = split_statements(&sql, Dialect::Postgres).unwrap_or_default();
-    (blocks.iter().any(leaves_session_state), called_routines(&sql))
-}
-
-/// Returns the names of the routines that `sql` may call, in lowercase.
-pub(crate) fn called_routines(sql: &str) -> BTreeSet<String> {
-    let mut called = BTreeSet::new();
-    for statement in split_statements(sql, Dialect::Postgres).unwrap_or_default() {
-        if statement.writes_rows() || matches!(statement.word(0), "SELECT" | "DO" | "CALL") {
-            let tokens = executed_tokens(&statement);
-            let calls = tokens.windows(2).filter(|pair| pair[1] == Token::Symbol(b'('));
-            called.extend(calls.map(|pair| identifier_text(&pair[0]).to_lowercase()));
-        }
-    }
-    called
+    split_statements(&sql, Dialect::Postgres).unwrap_or_default().iter().any(leaves_session_state)
 }
 
 /// Checks that replaying the settings among the `statements` of a part gives the session that the part leaves.
@@ -324,7 +262,9 @@ pub(crate) fn check_for_pooler(
                 )
             } else if matches!(statement.word(0), "LISTEN" | "UNLISTEN" | "LOAD")
                 || (statement.word(0) == "DEALLOCATE" && statement.has("ALL"))
-                || computes_setting_name(statement)
+                || ((statement.word(0) != "CREATE" || statement.word(1) == "TABLE")
+                    && passes_computed_name(statement))
+                || block_source(statement).is_some_and(|source| computes_setting_name(&source))
                 || (is_standalone && statement.word(0) == "DO" && leaves_session_state(statement))
             {
                 Some("it would change the session of other clients".to_owned())
@@ -363,15 +303,49 @@ pub(crate) fn check_for_pooler(
     Ok(())
 }
 
-/// Returns whether a statement changes a setting that the runner cannot restore, because it does not know its name.
-fn computes_setting_name(statement: &Statement<'_>) -> bool {
-    let is_computed = |call: &[&str]| {
-        call[0].eq_ignore_ascii_case("set_config")
-            && !(call[2].starts_with('\'') && matches!(call[3], "," | ":"))
+/// Returns whether code changes a setting that the runner cannot restore, because it does not know its name.
+pub(crate) fn computes_setting_name(source: &str) -> bool {
+    let statements = split_statements(source, Dialect::Postgres).unwrap_or_default();
+    let has_dynamic_sql = statements.iter().any(|statement| statement.has("EXECUTE"));
+    statements.iter().any(|statement| {
+        let builds_name = |pair: &[&str]| {
+            string_content(pair[1]).is_some_and(|sql| {
+                // An appended SET without a qualified name continues a statement, such as an UPDATE.
+                let is_qualified = sql.split('=').next().is_some_and(|start| start.contains('.'));
+                let continued = usize::from(matches!(pair[0], "|" | ",") && !is_qualified);
+                computes_setting_name(&sql) || sql.split(';').skip(continued).any(sets_incomplete_name)
+            })
+        };
+        passes_computed_name(statement)
+            || (has_dynamic_sql && statement.token_texts().windows(2).any(builds_name))
+    })
+}
+
+/// Returns whether a statement calls `set_config` for the session, with a name that is not a constant.
+fn passes_computed_name(statement: &Statement<'_>) -> bool {
+    let is_computed = |call: &[&str]| match call {
+        ["(", name, ",", ..] | ["(", name, ":", ":", _, ",", ..] => {
+            !name.starts_with('\'') || name.contains('%')
+        }
+        _ => true,
     };
-    statement.word(0) != "CREATE"
-        && calls_set_config(&statement.tokens)
-        && statement.token_texts().windows(4).any(is_computed)
+    calls_set_config(&statement.tokens)
+        && statement
+            .token_texts()
+            .split(|text| text.eq_ignore_ascii_case("set_config"))
+            .skip(1)
+            .any(is_computed)
+}
+
+/// Returns whether a fragment of dynamic SQL is a `SET` whose name `format` or a concatenation completes.
+fn sets_incomplete_name(fragment: &str) -> bool {
+    let fragment = fragment.trim_start().to_lowercase();
+    let Some(("set" | "reset", rest)) = fragment.split_once(char::is_whitespace) else { return false };
+    let rest = rest.trim_start().trim_start_matches("session ").trim_start_matches([' ', '"']);
+    match rest.split_once([' ', '=']) {
+        Some((name, _)) => name.contains('%') && name != "%",
+        None => rest.is_empty() || rest.contains(['.', '%']),
+    }
 }
 
 fn alters_default_search_path(tokens: &[Token]) -> bool {
@@ -453,7 +427,7 @@ mod tests {
     #[test]
     fn temporary_table_is_usable_only_in_the_part_that_creates_it() {
         let script = "CREATE TEMP TABLE keep AS SELECT 1; VACUUM t;\nINSERT INTO t SELECT * FROM keep";
-        assert_eq!(split_parts(script), Err(SqlError::SessionStateLost { line: 2, name: "keep".into() }));
+        assert!(split_parts(script).unwrap_err().to_string().contains("it depends on keep"));
         assert!(split_parts(&script.replace("VACUUM t;", "")).is_ok());
     }
 }

@@ -49,9 +49,30 @@ pub(crate) fn changes_session(sql: &str, dialect: Dialect) -> bool {
     })
 }
 
-/// Rejects a script in which a part needs state that the runner's own statements overwrite, or whose loss in a crash
-/// no statement would reveal.
+/// Returns the names of the state that a statement creates, and that only its own part may use.
+fn state_limited_to_part(statement: &Statement<'_>) -> Vec<String> {
+    let has = |wanted: &[&str]| names(statement).iter().any(|name| wanted.contains(&name.as_str()));
+    let reads_rows = || {
+        (has(&["SELECT"]) && !has(&["INFORMATION_SCHEMA"]))
+            || has(&["LAST_INSERT_ID", "ROW_COUNT", "UUID", "RAND", "NOW"])
+    };
+    match (statement.dialect, statement.word(0)) {
+        (Dialect::Postgres | Dialect::Mariadb, "CREATE") if has(&["TEMP", "TEMPORARY"]) => {
+            temporary_object(statement).into_iter().collect()
+        }
+        (Dialect::Postgres, "PREPARE") => names(statement).into_iter().skip(1).take(1).collect(),
+        (Dialect::Mariadb, "INSERT") => vec!["LAST_INSERT_ID".to_owned()],
+        (Dialect::Mariadb, first @ ("SET" | "SELECT" | "WITH")) if first != "SET" || reads_rows() => {
+            assigned_names(statement)
+        }
+        _ => Vec::new(),
+    }
+}
+
+/// Rejects a script in which a part needs state that the runner's own statements overwrite, that holds data which a
+/// crash would destroy, or whose loss no statement would reveal.
 pub(super) fn check_part_boundaries(parts: &[ScriptPart], dialect: Dialect) -> Result<(), SqlError> {
+    let mut expired = BTreeSet::new();
     let mut temporary_triggers = BTreeSet::new();
     for (at, part) in parts.chunks(1).enumerate() {
         let statements = statements_of(part, dialect);
@@ -73,7 +94,9 @@ pub(super) fn check_part_boundaries(parts: &[ScriptPart], dialect: Dialect) -> R
             let is_query = statement.writes_rows() || matches!(statement.word(0), "SET" | "SELECT");
             let function = overwritten.iter().find(is_called).filter(|_| is_query).copied();
             let trigger = inherited_triggers.intersection(&temporary_triggers).next().map(String::as_str);
-            if let Some(name) = function.or(trigger.filter(|_| statement.writes_rows())) {
+            let object = names(statement).into_iter().find(|name| expired.contains(name));
+            if let Some(name) = function.or(object.as_deref()).or(trigger.filter(|_| statement.writes_rows()))
+            {
                 return Err(statement.unsupported(&format!(
                     "it depends on {}, which does not last beyond a commit. Move it before the statement that commits",
                     name.to_lowercase()
@@ -91,6 +114,7 @@ pub(super) fn check_part_boundaries(parts: &[ScriptPart], dialect: Dialect) -> R
                 temporary_triggers.retain(|name| !names(statement).contains(name));
             }
         }
+        expired.extend(statements.iter().flat_map(state_limited_to_part));
     }
     Ok(())
 }
@@ -205,10 +229,13 @@ pub(super) fn temporary_object(statement: &Statement<'_>) -> Option<String> {
             "TEMP" | "TEMPORARY" if !follows_kind && !is_schema => is_temporary = true,
             "TEMP" if is_schema && statement.dialect == Dialect::Sqlite => is_temporary = true,
             "PG_TEMP" => is_temporary = true,
-            "TABLE" | "VIEW" | "SEQUENCE" | "TRIGGER" | "FUNCTION" | "PROCEDURE" | "TYPE" => {
+            "TABLE" | "VIEW" | "SEQUENCE" | "TRIGGER" | "FUNCTION" | "PROCEDURE" | "TYPE"
+                if !follows_kind =>
+            {
                 follows_kind = true;
             }
             "" | "OR" | "REPLACE" | "GLOBAL" | "LOCAL" | "VIRTUAL" | "IF" | "NOT" | "EXISTS" => {}
+            _ if is_schema => {}
             name => return is_temporary.then(|| name.to_owned()),
         }
     }

@@ -2,6 +2,9 @@
 
 use super::{OutcomeCheck, SqlError, Statement, identifier_text};
 
+/// Returns to the initial state, in which foreign keys are off and the driver rejects new violations.
+pub(crate) const RESET_FOREIGN_KEYS: &str = "PRAGMA foreign_keys = DEFAULT";
+
 /// The settings that SQLite cannot change in a transaction. The driver changes `foreign_keys` by other means.
 const STANDALONE_PRAGMAS: [&str; 6] =
     ["journal_mode", "synchronous", "temp_store", "temp_store_directory", "page_size", "auto_vacuum"];
@@ -89,19 +92,28 @@ pub(super) struct PragmaTracker {
 }
 
 impl PragmaTracker {
-    /// Records the script's next statement. Returns `false` if SQLite ignores it, because it follows a `BEGIN`.
+    /// Records the end of the script's transaction. After an ignored `ON`, the driver checks the later writes.
+    pub(super) fn end_transaction(&mut self) {
+        self.savepoint = None;
+        if !self.enforces_foreign_keys {
+            self.ignored_change = None;
+        }
+    }
+
+    /// Records the script's next statement, and returns the SQL to run for it. That differs for a setting that SQLite
+    /// ignores, because it follows a `BEGIN`.
     ///
     /// # Errors
     /// Fails if the statement is a setting that cannot hold, or depends on one.
-    pub(super) fn track_statement(
+    pub(super) fn track_statement<'a>(
         &mut self,
-        statement: &Statement<'_>,
+        statement: &Statement<'a>,
         follows_begin: bool,
-    ) -> Result<bool, SqlError> {
+    ) -> Result<&'a str, SqlError> {
         let name = || last_name(statement).map(str::to_uppercase);
         match statement.word(0) {
             "SAVEPOINT" if self.savepoint.is_none() && !follows_begin => self.savepoint = name(),
-            "RELEASE" if self.savepoint == name() => self.savepoint = None,
+            "RELEASE" if self.savepoint == name() => self.end_transaction(),
             _ => {}
         }
         if let Some(is_on) = foreign_keys_setting(statement) {
@@ -109,7 +121,7 @@ impl PragmaTracker {
                 let advice = "SQLite ignores it in a transaction. Move it before the BEGIN or SAVEPOINT or, if it is \
                               meant only for later statements, after the COMMIT or RELEASE";
                 self.ignored_change = Some(statement.unsupported(advice));
-                return Ok(false);
+                return Ok(if is_on { RESET_FOREIGN_KEYS } else { "PRAGMA foreign_keys = ON" });
             }
             self.enforces_foreign_keys = is_on;
             self.ignored_change = None;
@@ -140,6 +152,6 @@ impl PragmaTracker {
             }
             _ => {}
         }
-        Ok(true)
+        Ok(statement.text)
     }
 }

@@ -5,6 +5,7 @@ use sequor_migrate_state::MigrationScript;
 use super::{ApplyScriptError, REVERT_PREFIX, ScriptState, TargetDatabase, foreign_history::Adoption};
 use crate::{
     database::DatabaseConnection,
+    options::ResumeArgs,
     placeholders::Placeholders,
     sql_splitter::{Dialect, ScriptPart, session_setting_statements},
 };
@@ -86,6 +87,7 @@ impl TargetDatabase {
         script: &MigrationScript,
         state: Option<&ScriptState>,
         placeholders: &Placeholders,
+        resume: &ResumeArgs,
     ) -> Result<Option<String>, ApplyScriptError> {
         let parts = placeholders.substitute_and_split(&script.name, &script.up, self.dialect())?;
         // A repeatable script that was applied with another text starts from its beginning.
@@ -103,6 +105,7 @@ impl TargetDatabase {
             &plan,
             first,
             state.filter(|state| state.is_in_doubt).map(|state| &*state.schema_hashes_before_ddl),
+            resume,
         )
         .await
     }
@@ -118,6 +121,7 @@ impl TargetDatabase {
         down: &str,
         state: &ScriptState,
         placeholders: &Placeholders,
+        resume: &ResumeArgs,
     ) -> Result<(), ApplyScriptError> {
         let plan = ScriptPlan {
             script: name,
@@ -127,7 +131,7 @@ impl TargetDatabase {
         let evidence_before =
             (state.is_reverting && state.is_in_doubt).then_some(&*state.schema_hashes_before_ddl);
         self.renew_session().await?;
-        self.execute_plan(&plan, state.reverted_part_count, evidence_before).await.map(drop)
+        self.execute_plan(&plan, state.reverted_part_count, evidence_before, resume).await.map(drop)
     }
 
     /// Executes a script's parts, starting at part `first`. If that part is in doubt, `evidence_before` is the state
@@ -137,7 +141,12 @@ impl TargetDatabase {
         plan: &ScriptPlan<'_>,
         first: usize,
         mut evidence_before: Option<&str>,
+        resume: &ResumeArgs,
     ) -> Result<Option<String>, ApplyScriptError> {
+        let is_confirmed = resume.resume_in_new_session.as_deref() == Some(plan.script);
+        if !is_confirmed {
+            Box::pin(self.check_no_state_was_lost(&plan.parts, first)).await?;
+        }
         self.prepare_session(&plan.parts, first).await?;
         let mut resolution = None;
         for (at, part) in plan.parts.iter().enumerate().skip(first) {
@@ -145,8 +154,11 @@ impl TargetDatabase {
             match self.as_standalone_statement(part, evidence_before.is_some()).await? {
                 Some(statement) => {
                     let found = self.apply_standalone(statement, (plan, at), evidence_before.take()).await?;
-                    resolution = found.or(resolution);
                     self.run_fenced(&done).await?;
+                    if found.is_some() && !is_confirmed {
+                        Box::pin(self.check_no_state_was_lost(&plan.parts, at + 1)).await?;
+                    }
+                    resolution = found.or(resolution);
                 }
                 None => self.run_fenced_part(&plan.parts, at, &done).await?,
             }

@@ -170,6 +170,19 @@ pub(crate) enum ApplyScriptError {
 Check it, and then run `sequor migrate resolve` with --done or --again"
     )]
     UnknownOutcome(String),
+    /// The rest of an interrupted script may need session state that the runner cannot restore.
+    #[error(
+        "cannot resume at `{next}`: {code} may have changed the session that applied the start of the script, and \
+         that session is gone. If the rest needs settings, variables or temporary tables from it, create them again \
+         just before this statement (after `sequor migrate resolve`, if it was interrupted). Then pass \
+         --resume-in-new-session with the name of the script"
+    )]
+    SessionLost {
+        /// The routine, trigger or block.
+        code: String,
+        /// The start of the first statement that is not applied.
+        next: String,
+    },
     /// The script writes to a non-transactional table, so a crash would leave partial changes.
     #[error(
         "the storage engine of the table {0} does not support rollback. Add `-- sequor: no transaction` to the \
@@ -185,6 +198,7 @@ impl HasExitCode for ApplyScriptError {
             Self::Superseded
             | Self::OtherCluster { .. }
             | Self::AppliedPartChanged
+            | Self::SessionLost { .. }
             | Self::PartiallyReverted
             | Self::UnknownOutcome(_) => CliExitCode::Precondition,
             Self::Sql(_)

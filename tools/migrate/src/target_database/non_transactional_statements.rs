@@ -48,9 +48,7 @@ impl TargetDatabase {
             return Ok(Some(format!("applied by the previous runner: {line}")));
         }
 
-        if let DatabaseConnection::Postgres(postgres) = &mut self.connection {
-            postgres.check_called_routines(sql).await?;
-        }
+        self.check_stored_code_for_pooler(sql, false).await?;
 
         let before = self.hash_object_definitions(check).await?;
         let started = self.record_progress_sql(plan, at, Some(&before));

@@ -13,6 +13,7 @@ use crate::{
     sql_splitter::{
         Dialect, STATEMENT_SEPARATOR, ScriptPart, SqlError, changes_session, check_resumable, mariadb,
         postgres, session_setting_statements,
+        stored_code::{StoredCode, reachable_code},
     },
 };
 
@@ -40,6 +41,69 @@ impl TargetDatabase {
             postgres::check_for_pooler(parts, first, connection.session.lacks_url_settings)?;
         }
         check_resumable(parts, first, self.dialect())
+    }
+
+    /// Returns a routine, a trigger or a block that `parts` may run, and that may change the session of `later`.
+    async fn find_session_change(
+        &mut self,
+        parts: &[ScriptPart],
+        later: &[ScriptPart],
+    ) -> Result<Option<StoredCode>, DatabaseError> {
+        let dialect = self.dialect();
+        if parts.is_empty() || dialect == Dialect::Sqlite {
+            return Ok(None);
+        }
+        let code = reachable_code(parts, self.connection.read_stored_code().await?, dialect);
+        let reads_last_id =
+            later.iter().any(|(ScriptPart::Transactional(sql) | ScriptPart::Standalone(sql, _))| {
+                sql.to_uppercase().contains("LAST_INSERT_ID")
+            });
+        Ok(code.into_iter().find(|code| reads_last_id || code.may_change_session(dialect)))
+    }
+
+    /// Checks that no stored code may have changed the lost session that applied the parts before `first`.
+    pub(super) async fn check_no_state_was_lost(
+        &mut self,
+        parts: &[ScriptPart],
+        first: usize,
+    ) -> Result<(), ApplyScriptError> {
+        if let Some(ScriptPart::Transactional(next) | ScriptPart::Standalone(next, _)) = parts.get(first)
+            && let Some(code) = self.find_session_change(&parts[..first], &parts[first..]).await?
+        {
+            let next = next.lines().next().unwrap_or_default().chars().take(100).collect();
+            return Err(ApplyScriptError::SessionLost { code: code.description(), next });
+        }
+        Ok(())
+    }
+
+    /// Checks that `sql` runs no stored code whose changes to a pooled session would be lost or left behind. The runner
+    /// can neither pass them to a later part, nor undo them after a standalone statement.
+    pub(super) async fn check_stored_code_for_pooler(
+        &mut self,
+        sql: &str,
+        is_last_transaction: bool,
+    ) -> Result<(), DatabaseError> {
+        if !self.connection.is_pooled() {
+            return Ok(());
+        }
+
+        let catalog = self.connection.read_stored_code().await?;
+        for code in reachable_code(&[ScriptPart::Transactional(sql.to_owned())], catalog, Dialect::Postgres) {
+            // The catalog still has the source of what `sql` will drop.
+            let Some(source) = &code.source else { continue };
+            let obstacle = if postgres::computes_setting_name(source) {
+                "computes the name of a setting, which behind a pooler would stay in the session of other clients"
+            } else if !is_last_transaction && postgres::routine_leaves_session_state(source) {
+                "changes the session, which behind a pooler does not last beyond a commit"
+            } else {
+                continue;
+            };
+            let subject = code.description();
+            return Err(DatabaseError::Rejected(format!(
+                "{subject} {obstacle}. Connect directly to the server"
+            )));
+        }
+        Ok(())
     }
 
     /// Prepares a new session for the parts from `first` on, by replaying the settings of the earlier parts.
@@ -98,8 +162,12 @@ impl TargetDatabase {
             sleep(LOCK_RETRY_DELAY).await;
 
             // Only PostgreSQL rolls back the session state too.
-            if self.dialect() != Dialect::Postgres && changes_session(sql, self.dialect()) {
+            if self.dialect() != Dialect::Postgres
+                && (changes_session(sql, self.dialect())
+                    || self.find_session_change(&parts[at..=at], &[]).await?.is_some())
+            {
                 self.renew_session().await?;
+                self.check_no_state_was_lost(parts, at).await?;
                 Box::pin(self.prepare_session(parts, at)).await?;
             }
         }
@@ -134,12 +202,8 @@ impl TargetDatabase {
         }
 
         if !sql.is_empty() {
+            self.check_stored_code_for_pooler(&sql, is_last_part).await?;
             self.connection.run_script(&sql).await?;
-        }
-        if let DatabaseConnection::Postgres(postgres) = &mut self.connection
-            && !is_last_part
-        {
-            postgres.check_called_routines(&sql).await?;
         }
         if !history_sql.is_empty() {
             self.connection.run_as_runner(history_sql).await?;
