@@ -56,6 +56,7 @@ mod relay;
 mod request_limits_proptest;
 mod restarts;
 mod restore;
+mod restore_points;
 mod retention;
 mod retries;
 mod run_loops;

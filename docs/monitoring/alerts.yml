@@ -185,7 +185,7 @@ groups:
           description: "`sequor check` names them. See 'Diverged states' in docs/operations.md."
 
       - alert: SequorBackupOld
-        expr: time() - max by (job) (sequor_last_backup_timestamp_seconds) > 26 * 3600
+        expr: abs(time() - max by (job) (sequor_last_backup_timestamp_seconds)) > 26 * 3600
         for: 1h
         labels: { severity: warning }
         annotations:

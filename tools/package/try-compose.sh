@@ -56,7 +56,7 @@ add_order 4
 wait_for_backup ls backups
 for n in 1 2 3; do lose_data $n $n; done
 follow containers 'Restore a backup' 'Switch to the new cluster'
-follow operations 'Resume after a restore'
+count=1000000 follow operations 'Resume after a restore'
 wait_for gateway_is_up
 add_order 5
 section "upgraded, replaced, recovered and restored: the topic has each order once"

@@ -15,7 +15,7 @@ upgraded_machines() {
     for n in 1 2 3; do ssh root@db$n dpkg-query --show sequor; done | grep -c +next
 }
 finish_recovery() {
-    follow operations 'Switch to the new cluster' 'Reconnect the gateway, the backups and the clients' \
+    count=1000000 follow operations 'Switch to the new cluster' 'Reconnect the gateway, the backups and the clients' \
         'Resume after a restore'
     wait_for gateway_is_up
 }

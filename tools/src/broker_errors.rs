@@ -83,9 +83,11 @@ impl BrokerError for RestoreError {
             Self::Source(error) => error.exit_code(),
             Self::NoPlan { .. }
             | Self::PlanMismatch
+            | Self::Chain(_)
             | Self::Restore(
                 RestoreFailure::TooEarly { .. }
                 | RestoreFailure::TooLate { .. }
+                | RestoreFailure::AmbiguousTime { .. }
                 | RestoreFailure::ClockBehind { .. },
             ) => CliExitCode::Precondition,
             _ => CliExitCode::Error,

@@ -11,6 +11,7 @@ mod append_and_tail;
 mod append_crashes;
 mod append_modes;
 mod append_signals;
+mod backup_chains;
 mod backups;
 mod bad_input;
 mod bench;
@@ -60,6 +61,7 @@ mod zombie_lock_holders;
 /// The modules that only `-- --include-ignored` runs: the commands for previews, locks and administration.
 const SECOND_TIER: &[&str] = &[
     "access_control",
+    "backup_chains",
     "certificates",
     "cron",
     "deployment",

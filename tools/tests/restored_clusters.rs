@@ -9,7 +9,7 @@ use crate::cluster::{
 };
 
 /// Runs a command line in the test's directory. Returns its exit code, and its stdout followed by its stderr.
-fn run(cluster: &Cluster, line: &str) -> (i32, String) {
+pub(crate) fn run(cluster: &Cluster, line: &str) -> (i32, String) {
     let mut command = sequor();
     command.env("SEQUOR_CONTEXT", "made/context.toml").current_dir(cluster.path(""));
     let output = command.args(shlex::split(line).unwrap()).output().unwrap();
@@ -17,14 +17,14 @@ fn run(cluster: &Cluster, line: &str) -> (i32, String) {
 }
 
 #[track_caller]
-fn expect(cluster: &Cluster, line: &str, code: i32, part: &str) -> String {
+pub(crate) fn expect(cluster: &Cluster, line: &str, code: i32, part: &str) -> String {
     let (found, text) = run(cluster, line);
     assert!(found == code && text.contains(part), "`{line}` exited with {found}: {text}");
     text
 }
 
 #[track_caller]
-fn ok(cluster: &Cluster, line: &str) -> String {
+pub(crate) fn ok(cluster: &Cluster, line: &str) -> String {
     expect(cluster, line, 0, "").trim().to_owned()
 }
 
@@ -199,7 +199,7 @@ fn point_in_time_restore_undoes_removals_but_keeps_later_ids_and_tasks() {
     assert_eq!(ok(&cluster, "ids allocate kept --must-exist"), "2");
 
     // The backup of a restored cluster does not reach into the old timeline.
-    ok(&cluster, "backup backup");
+    ok(&cluster, "backup backup --overwrite");
     expect(&cluster, "restore backup other --until-revision 2", 3, "does not reach back");
     assert!(!cluster.path("other").exists());
 }
@@ -211,7 +211,7 @@ fn clock_behind_the_fencing_tokens_is_refused_until_the_operator_names_a_time() 
         |cluster: &Cluster| ok(cluster, "lock db -- printenv SEQUOR_FENCING_TOKEN").parse::<u64>().unwrap();
     ok(&cluster, "backup backup");
     restore(&mut cluster, "--restore-time 2050-01-01T00:00:00Z");
-    ok(&cluster, "backup backup");
+    ok(&cluster, "backup backup --overwrite");
     let earlier = token(&cluster);
 
     expect(
@@ -266,7 +266,8 @@ fn backup_needs_its_own_rule_and_reports_its_age() {
     assert!(run_advised_command(&cluster, &denied, "'backup'").status.success());
 
     expect(&cluster, "check --disk-free 0 --backup-age 1h", 1, "no backup is recorded");
-    ok(&cluster, "--context made/nightly.toml backup backup");
+    let output = ok(&cluster, "--context made/nightly.toml backup backup");
+    assert!(!output.contains("overlap"), "{output}");
     wait_for("a healthy cluster", || {
         (run(&cluster, "check --disk-free 0 --backup-age 1h").0 == 0).then_some(())
     });

@@ -20,7 +20,7 @@ lose_volume() {
 recover() {
     follow kubernetes '1. Stop the brokers' "$1" '3. Replace the data' 'Install the chart'
     sequor status --wait 1min
-    follow operations 'Resume after a restore'
+    count=1000000 follow operations 'Resume after a restore'
     kubectl rollout status statefulset/sequor-gateway
 }
 

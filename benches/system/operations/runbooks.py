@@ -108,7 +108,7 @@ def require_recovery(old_token, switch, record_lost_work, resume):
     require(int(shell(FENCING_TOKEN)) > old_token, "a fencing token was issued again")
     require_error("sequor ids allocate users", "paused")
     shell(record_lost_work)
-    shell(resume)
+    shell(f"count=1000000\n{resume}")
     shell("sequor recovery finish")
     require_output("sequor ids allocate invoice", 19)
     require_output("sequor ids allocate users", 1_000_002)
@@ -149,6 +149,7 @@ def restore_trimmed_log(trim, backup, restore, *after_restore):
 
 @scenario("Point-in-time restore")
 def restore_to_a_point(restore):
+    shell("sequor backup - | ssh root@db3 'mkdir -p /var/backups/sequor && cat > /var/backups/sequor/old.backup'")
     append_up_to(4711)
     append_up_to(5000)
     shell(restore)

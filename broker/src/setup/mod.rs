@@ -25,11 +25,13 @@
 //! | `new_member.rs` | creates the files of a broker that joins a cluster |
 //! | `ca_rotation.rs` | rotates a CA, in three rounds |
 //! | `restore.rs`, `restore_source.rs` | restores a cluster from a backup, or from one broker's data directory |
+//! | `backup_chain.rs` | joins overlapping backups into the source of one restore |
 //! | `restore_plan.rs` | restores each broker on its own machine |
 //! | `config_templates.rs` | templates for the configuration files of brokers and clients |
 //! | `error.rs` | the errors |
 
 mod addresses;
+mod backup_chain;
 pub(crate) mod ca;
 mod ca_rotation;
 mod certificates;
@@ -58,6 +60,7 @@ use sequor_wal::BrokerIdentity;
 
 pub use self::{
     addresses::{AddressError, broker_addresses},
+    backup_chain::BackupChainError,
     ca::{CaKind, CertificateValidity},
     ca_rotation::CaRotationPhase,
     data_dir::init_from_bootstrap_dir as bootstrap_data,

@@ -15,8 +15,8 @@ use sequor_wal::{BrokerIdentity, disk::mmap::MmapDisk};
 use thiserror::Error;
 
 use super::{
-    CertificateValidity, ClusterDir, InitialClusterData, RestoreInput, RestoreSourceError, SetupError,
-    data_dir, random_bytes,
+    BackupChainError, CertificateValidity, ClusterDir, InitialClusterData, RestoreInput, RestoreSourceError,
+    SetupError, data_dir, random_bytes,
 };
 use crate::{
     config::default_segment_bytes,
@@ -35,6 +35,9 @@ pub enum RestoreError {
     /// The backup or the directory cannot be read.
     #[error(transparent)]
     Source(#[from] RestoreSourceError),
+    /// Several backups cannot be joined.
+    #[error(transparent)]
+    Chain(#[from] BackupChainError),
     /// The data cannot be restored or written.
     #[error(transparent)]
     Restore(#[from] RestoreFailure),
@@ -52,7 +55,7 @@ pub enum RestoreError {
     /// The backup or the result differs from the plan.
     #[error(
         "nothing was restored: the plan was made from another backup, or by another version of sequor. Use the same \
-         file and version on all machines"
+         files and version on all machines"
     )]
     PlanMismatch,
 }

@@ -21,7 +21,7 @@ use serde::{Deserialize, Serialize};
 use super::{
     CertificateValidity, ClusterDir, InitialClusterData, RestoreError, RestoreInput, SetupError, data_dir,
 };
-use crate::core::applied_state::restore::{RestoreOptions, RestoreReport};
+use crate::core::applied_state::restore::{RestoreOptions, RestorePoint, RestoreReport};
 
 pub(super) const PLAN_FILE: &str = "restore-plan";
 /// The only section of the file. Another layout gets another id.
@@ -106,6 +106,12 @@ impl RestorePlan {
         let file = MultiSectionFile::load(&disk, PLAN_FILE).map_err(|error| no_plan(Some(error.into())))?;
         file.and_then(|file| postcard::from_bytes(&file.section(PLAN_SECTION)?).ok())
             .ok_or_else(|| no_plan(None))
+    }
+
+    /// Returns the point before which the restore stops, or `None` if it restores everything.
+    #[must_use]
+    pub fn point(&self) -> Option<RestorePoint> {
+        self.options.until
     }
 
     /// Creates the broker's data directory `data`. Starts over if an earlier call was interrupted.

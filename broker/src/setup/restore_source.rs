@@ -33,7 +33,7 @@ use crate::core::{
 /// Buffer size for reading a backup, in bytes.
 const BUFFER_BYTES: usize = 1 << 20;
 
-type Entries<'a> = Box<dyn Iterator<Item = Result<Entry, RestoreError>> + 'a>;
+pub(super) type Entries<'a> = Box<dyn Iterator<Item = Result<Entry, RestoreError>> + 'a>;
 
 /// An open backup or data directory, which can be read once.
 #[expect(missing_debug_implementations, reason = "the boxed iterator does not implement Debug")]
@@ -41,7 +41,7 @@ pub struct RestoreInput<'a> {
     /// The checkpoints and the log.
     pub source: RestoreSource<Entries<'a>>,
     /// The index of the last entry in the log.
-    last_index: u64,
+    pub(super) last_index: u64,
     /// The approximate size of the log, in bytes.
     pub(super) log_bytes: u64,
 }
@@ -195,25 +195,7 @@ impl<'a> RestoreInput<'a> {
         }
         let checkpoints = CheckpointSet::decode(&checkpoints.freeze())?;
 
-        let (index, term, chained_crc) = metadata.prev_entry;
-        let prev_entry = EntryId { index, term, chained_crc };
-        let mut last = prev_entry;
-        let mut unread = Vec::new().into_iter();
-        let mut next_entry = move || -> Result<Option<Entry>, RestoreError> {
-            while unread.len() == 0 {
-                let serialized = match reader.next().map_err(&invalid)? {
-                    Some(BackupFilePart::Log(serialized)) => serialized,
-                    Some(BackupFilePart::State(_)) => return Err(RestoreFailure::LogMismatch.into()),
-                    None => break,
-                };
-                let entries = deserialize_entries(last, &serialized).map_err(RestoreSourceError::from)?;
-                last = entries.iter().fold(last, EntryId::successor);
-                unread = entries.into_iter();
-            }
-            Ok(unread.next())
-        };
-
-        let entries: Entries<'a> = Box::new(iter::from_fn(move || next_entry().transpose()));
+        let (prev_entry, entries) = read_log(reader, invalid);
         Ok(Self {
             source: RestoreSource { checkpoints, prev_entry, backup: Some(metadata), entries },
             last_index: metadata.last_index,
@@ -231,6 +213,33 @@ impl<'a> RestoreInput<'a> {
         }));
         self
     }
+}
+
+/// Returns the id of the entry before a backup's log, and that log. Skips the checkpoints if they are unread.
+pub(super) fn read_log<'a>(
+    mut reader: BackupFileReader<impl Read + 'a>,
+    invalid: impl Fn(BackupFileError) -> RestoreSourceError + 'a,
+) -> (EntryId, Entries<'a>) {
+    let (index, term, chained_crc) = reader.metadata().prev_entry;
+    let prev_entry = EntryId { index, term, chained_crc };
+    let mut last = prev_entry;
+    let mut unread = Vec::new().into_iter();
+    let mut next_entry = move || -> Result<Option<Entry>, RestoreError> {
+        while unread.len() == 0 {
+            let serialized = match reader.next().map_err(&invalid)? {
+                Some(BackupFilePart::Log(serialized)) => serialized,
+                Some(BackupFilePart::State(_)) if last == prev_entry => continue,
+                Some(BackupFilePart::State(_)) => return Err(RestoreFailure::LogMismatch.into()),
+                None => break,
+            };
+            let entries = deserialize_entries(last, &serialized).map_err(RestoreSourceError::from)?;
+            last = entries.iter().fold(last, EntryId::successor);
+            unread = entries.into_iter();
+        }
+        Ok(unread.next())
+    };
+
+    (prev_entry, Box::new(iter::from_fn(move || next_entry().transpose())))
 }
 
 /// The verified data directory of a broker that has outlived the rest of its cluster. It is locked, so no broker can

@@ -69,6 +69,14 @@ pub struct BackupMetadata {
     pub last_index: u64,
 }
 
+impl BackupMetadata {
+    /// Returns whether no entry is missing between this backup and an earlier one that ends at `last_index`.
+    #[must_use]
+    pub fn overlaps(&self, last_index: u64) -> bool {
+        self.prev_entry.0 <= last_index
+    }
+}
+
 /// A section of the backup file that follows the [`BackupMetadata`]: a checkpoint chunk or log entries.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum BackupFilePart {

@@ -16,7 +16,10 @@ use std::collections::VecDeque;
 
 use bytes::Bytes;
 use sequor_protocol::backup::BackupFileWriter;
-pub use sequor_protocol::backup::{BackupFileError, BackupFilePart, BackupFileReader, BackupMetadata};
+pub use sequor_protocol::{
+    backup::{BackupFileError, BackupFilePart, BackupFileReader, BackupMetadata},
+    stored::LastBackup,
+};
 use thiserror::Error;
 
 use self::{log_hold::LogHold, source_brokers::SourceBrokers};
@@ -26,7 +29,7 @@ use crate::{
     protocol::{
         BackupChunkRequest, BackupChunkResponse, BrokerId, ListMembersRequest, ReadConsistency,
         stored::{
-            LastBackup, StoredValue as _,
+            StoredValue as _,
             kinds::{CLUSTER, LAST_BACKUP},
         },
     },
@@ -154,18 +157,18 @@ impl ClusterAdmin<'_> {
     ///
     /// Returns a [`KvError`] if the write is rejected or times out. The backup is valid nevertheless.
     pub async fn record_backup(self, backup: &BackupMetadata) -> Result<(), KvError> {
-        let last = LastBackup { started_ms: backup.started_ms };
+        let last = LastBackup { started_ms: backup.started_ms, last_index: backup.last_index };
         self.client.kv().put(LAST_BACKUP.key(CLUSTER), last.encode()).await.map(drop)
     }
 
-    /// Returns the time of the last [recorded](Self::record_backup) backup, in milliseconds since the Unix epoch.
+    /// Returns the last [recorded](Self::record_backup) backup.
     ///
     /// # Errors
     ///
     /// Returns [`KvError::Read`] if the read is rejected or times out, and [`KvError::Decode`] for an unknown format.
-    pub async fn last_backup_ms(self) -> Result<Option<u64>, KvError> {
+    pub async fn last_backup(self) -> Result<Option<LastBackup>, KvError> {
         let item = self.client.kv().get(LAST_BACKUP.key(CLUSTER)).await?;
-        Ok(item.as_ref().map(LastBackup::decode).transpose()?.map(|last| last.started_ms))
+        Ok(item.as_ref().map(LastBackup::decode).transpose()?)
     }
 }
 

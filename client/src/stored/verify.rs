@@ -109,7 +109,7 @@ mod tests {
                 lost_commits_holder: None,
                 tasks: crate::recovery::TaskRecovery::CheckFirst,
             })
-            .with(&LastBackup { started_ms: 1_800_000_000_000 })
+            .with(&LastBackup { started_ms: 1_800_000_000_000, last_index: 9 })
             .with(&AuditEntry {
                 at_ms: 1000,
                 client: "ops".into(),

@@ -26,7 +26,7 @@ Exit code 3: there is no recovery, or the step is not possible now.
 
 Examples:
   sequor recovery status
-  sequor recovery resume-ids --skip 1000000
+  sequor recovery resume-ids --skip \"$count\"
   sequor recovery resume-tasks
   sequor recovery finish")]
 pub(crate) struct RecoveryArgs {
@@ -48,14 +48,15 @@ Examples:
     /// Skip the ids that may have been allocated after the backup, and resume id sequences.
     #[command(after_help = "\
 COUNT must be at least the distance that the next id has moved since the backup: by allocations, prefetched blocks \
-and start values, also in an earlier restore of the same backup. Resume gapless and small sequences by name first.
+and start values, also in an earlier restore of the same backup. Resume gapless and small sequences by name first. \
+The output of `sequor restore` shows the recent rate of each sequence.
 
 Until `sequor recovery finish`, a sequence with a new name or a higher start value also skips COUNT ids, because the \
 old cluster may have used it.
 
 Examples:
   sequor recovery resume-ids invoice --skip 17
-  sequor recovery resume-ids --skip 1000000")]
+  sequor recovery resume-ids --skip \"$count\"")]
     ResumeIds {
         /// Resume only this sequence. Default: all that are still paused.
         name: Option<String>,

@@ -53,6 +53,8 @@ pub enum TaskRecovery {
 pub struct LastBackup {
     /// The backup has all writes up to this cluster time, in milliseconds since the Unix epoch.
     pub started_ms: u64,
+    /// The index of its last log entry.
+    pub last_index: u64,
 }
 
 impl StoredValue for LastBackup {

@@ -3,6 +3,7 @@
 //! The backup is written to a temporary file, fsynced and then renamed, so an interrupted backup never replaces a good
 //! one.
 
+mod predecessor;
 mod rotation;
 mod verify;
 
@@ -42,7 +43,10 @@ use sequor_client::{
 use serde::Serialize;
 use tokio::{io::AsyncWriteExt as _, time::timeout};
 
-use self::rotation::{BackupRotation, parse_interval_s};
+use self::{
+    predecessor::{check_replaceable, fetch_last_backup, warn_about_gap},
+    rotation::{BackupRotation, parse_interval_s},
+};
 use crate::local_cluster::bench::progress_bar;
 
 /// Suffix of the temporary file.
@@ -65,7 +69,10 @@ An existing FILE is replaced only once the new backup is complete. `sequor resto
 The file is not encrypted. It reveals whatever is on the brokers' disks, including removed records that are not erased \
 yet, but no private keys. The client needs the ACL rule `backup`.
 
-Exit code 4: the cluster is unreachable.
+The command warns if the backup does not overlap the previous one, because `sequor restore` then cannot reach the \
+points between them.
+
+Exit code 3: FILE is a backup of another cluster. Exit code 4: the cluster is unreachable.
 
 Examples:
   sequor backup /backups/monday.sequor
@@ -90,6 +97,10 @@ pub(crate) struct BackupArgs {
     /// is logged and retried.
     #[arg(long = "every", value_name = "TIME", requires = "keep", value_parser = parse_interval_s)]
     interval_s: Option<i64>,
+
+    /// Replace FILE even if it is a backup of another cluster.
+    #[arg(long, conflicts_with = "keep")]
+    overwrite: bool,
 
     /// Output format of the summary.
     #[arg(short, long, default_value = "table")]
@@ -137,10 +148,16 @@ pub(crate) async fn run(args: BackupArgs, global: &GlobalArgs) -> Result<(), Cli
     let client = connection::connect(global).await?;
     let work = async {
         if file == Path::new("-") {
-            record_backup(&client, &back_up_to_stdout(&client).await?).await;
+            let metadata = back_up_to_stdout(&client).await?;
+            warn_about_gap(fetch_last_backup(&client).await, &metadata);
+            record_backup(&client, &metadata).await;
             return Ok(());
         }
+        if !args.overwrite {
+            check_replaceable(&client, file)?;
+        }
         let (metadata, bytes) = back_up_to_file(&client, file).await?;
+        warn_about_gap(fetch_last_backup(&client).await, &metadata);
         record_backup(&client, &metadata).await;
         buffered_stdout::print(&describe_backup(file, args.output, &metadata, bytes))
     };

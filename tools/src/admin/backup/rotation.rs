@@ -19,10 +19,14 @@ use sequor_cli_common::{
     global_flags::{GlobalArgs, OutputFormat, parse_duration},
     terminal::{buffered_stdout, sanitize::sanitize_path},
 };
-use sequor_client::Config;
+use sequor_client::{Config, backup::LastBackup};
 use tokio::time::sleep;
 
-use super::{PARTIAL_SUFFIX, describe_backup, record_backup, write_atomically};
+use super::{
+    PARTIAL_SUFFIX, describe_backup,
+    predecessor::{read_metadata, warn_about_gap},
+    record_backup, write_atomically,
+};
 
 const TIME_FORMAT: &str = "%Y%m%dT%H%M%SZ";
 /// The delay after the first failure. It doubles with each further one.
@@ -80,12 +84,20 @@ impl BackupRotation<'_> {
             let path = self.dir.join(format!("{}{suffix}", Timestamp::now().strftime(TIME_FORMAT)));
             // All attempts share one temporary file, so killed ones do not fill the disk.
             let partial = self.dir.join(format!("next{suffix}{PARTIAL_SUFFIX}"));
-            let mut earlier = self.list(client.config())?;
-            earlier.retain(|_, file| *file != path);
+            let mut earlier: Vec<_> = self.list(client.config())?.into_values().collect();
+            // A name has a wrong time if the clock was wrong. Unreadable files come first, in the order of their names.
+            earlier.sort_by_cached_key(|file| read_metadata(file).ok().map(|backup| backup.last_index));
+            // The cluster's last backup may be stored elsewhere, and would hide a gap in this directory.
+            let previous = earlier
+                .last()
+                .and_then(|file| read_metadata(file).ok())
+                .map(|backup| LastBackup { started_ms: backup.started_ms, last_index: backup.last_index });
+            earlier.retain(|file| *file != path);
 
             // A lowered `--keep` must also take effect on a full disk.
             delete_oldest(&mut earlier, self.keep.get())?;
             let (metadata, bytes) = write_atomically(client, &partial, &path).await?;
+            warn_about_gap(previous, &metadata);
             record_backup(client, &metadata).await;
             buffered_stdout::print_best_effort(&describe_backup(&path, self.output, &metadata, bytes))?;
             delete_oldest(&mut earlier, self.keep.get() - 1)
@@ -108,10 +120,8 @@ impl BackupRotation<'_> {
     }
 }
 
-fn delete_oldest(backups: &mut BTreeMap<Timestamp, PathBuf>, keep: usize) -> Result<(), CliError> {
-    while backups.len() > keep
-        && let Some((_, file)) = backups.pop_first()
-    {
+fn delete_oldest(backups: &mut Vec<PathBuf>, keep: usize) -> Result<(), CliError> {
+    for file in backups.drain(..backups.len().saturating_sub(keep)) {
         fs::remove_file(&file)
             .context(|| format!("cannot delete the old backup {}", sanitize_path(&file)))?;
     }

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use sequor_broker::setup::{RestoreOptions, RestorePoint};
 use sequor_cli_common::{
-    exit_codes::CliError,
+    exit_codes::{CliError, CliExitCode},
     global_flags::OutputFormat,
     terminal::{
         buffered_stdout,
@@ -15,7 +15,7 @@ use sequor_client::{Offset, stored::kinds};
 use sequor_state::feature_level::RequiredLevel;
 use serde::Serialize;
 
-use crate::{admin::restore::open_backup, broker_errors::to_failure};
+use crate::{admin::restore::open_backups, broker_errors::to_failure};
 
 /// The time of the trial restore: the year 9999, so that the result does not depend on any clock.
 const TRIAL_TIME_MS: u64 = 253_370_764_800_000;
@@ -62,7 +62,11 @@ struct BackupDescription {
 }
 
 pub(super) fn run(args: &VerifyArgs) -> Result<(), CliError> {
-    let mut source = open_backup(&args.file, "verified")?.source;
+    if args.file.is_dir() {
+        return Err(CliExitCode::Usage.with_message("FILE is a directory: verify each of its backups"));
+    }
+    let (input, _) = open_backups(std::slice::from_ref(&args.file), None, "verified")?;
+    let mut source = input.source;
     let metadata = source.backup.expect("the source is a backup");
     let oldest = source.checkpoints[0].state().clone();
 
@@ -86,7 +90,10 @@ pub(super) fn run(args: &VerifyArgs) -> Result<(), CliError> {
         state_hash: format!("{:016x}", state.hash()),
         earliest_offset: oldest.end_offset(),
         earliest_revision: oldest.kv().revision().0 + 1,
-        earliest_time_ms: (oldest.entry_wall_ms() > 0).then(|| oldest.entry_wall_ms() + 1),
+        earliest_time_ms: match RestorePoint::Time(0).earliest_in(&oldest, Some(&metadata)) {
+            RestorePoint::Time(ms) if oldest.entry_wall_ms() > 0 => Some(ms),
+            _ => None,
+        },
     };
     buffered_stdout::print(&match args.output {
         OutputFormat::Json => serde_json::to_string(&description).expect("it has no maps") + "\n",

@@ -5,7 +5,7 @@ use std::time::Duration;
 use sequor_cli_common::{
     cluster_status::describe_lost_commits, exit_codes::CliError, terminal::humanize::format_coarse_ms,
 };
-use sequor_client::Client;
+use sequor_client::{Client, protocol::ClockStatus};
 
 use super::finding::{Finding, Severity};
 
@@ -15,11 +15,16 @@ pub(super) async fn check_backup_age(
     age_max: Option<Duration>,
     findings: &mut Vec<Finding>,
 ) -> Result<String, CliError> {
+    let last = client.cluster().last_backup().await?;
     let now_ms = client.estimated_cluster_time_ms().await?.unsigned_abs();
-    let age_ms = client.cluster().last_backup_ms().await?.map(|last_ms| now_ms.saturating_sub(last_ms));
-    let message = age_ms.map_or("no backup is recorded".into(), |age_ms| {
-        format!("the last backup is {} old", format_coarse_ms(age_ms))
-    });
+    let age_ms = last
+        .filter(|last| last.started_ms <= now_ms + ClockStatus::SKEW_THRESHOLD_MS)
+        .map(|last| now_ms.saturating_sub(last.started_ms));
+    let message = match age_ms {
+        Some(age_ms) => format!("the last backup is {} old", format_coarse_ms(age_ms)),
+        None if last.is_some() => "the last backup has a time in the future, so its age is unknown".into(),
+        None => "no backup is recorded".into(),
+    };
 
     if age_max.is_some_and(|max| age_ms.is_none_or(|age_ms| Duration::from_millis(age_ms) > max)) {
         findings.push(Finding::new(

@@ -21,7 +21,7 @@ use sequor_cli_common::{
 use sequor_client::{Offset, Revision};
 use sequor_jobs::TASK_NAMESPACES;
 
-use self::summary::{describe_next_steps, describe_restore};
+use self::summary::{describe_next_steps, describe_restore, describe_used_files};
 use crate::{
     admin::{
         backup::new_progress_bar,
@@ -46,22 +46,25 @@ are higher than all earlier ones. The new cluster has a new id and new certifica
 What happened after the backup is unknown, so id sequences, tasks and schedules are paused: see `sequor recovery`.
 
 The --until options restore the state just before a mistake, including records and ACL rules that were removed later. \
-Only what the rest of the backup knows about ids and tasks is kept. `sequor backup verify` shows the possible points.
+Only what the rest of the backup knows about ids and tasks is kept. `sequor backup verify` shows the points of one \
+backup. Several backups that overlap also reach all points between them. Without a point, the newest is restored.
 
 With --etcd, FILE comes from `etcdctl snapshot save`. Keys keep their revisions, versions and leases, and leases \
 keep their ids. Old revisions and users are not imported.
 
-Exit code 3: DIR is not empty, the backup does not reach the point, or the clock is behind the backup.
+Exit code 3: DIR is not empty, the backups do not reach the point or do not belong together, or a clock was wrong.
 
 Examples:
   sequor restore monday.sequor restored
+  sequor restore /backups now.sequor before --until 4711
   gunzip < monday.sequor.gz | sequor restore - before --until-time 2026-12-21T09:30:00Z --brokers 1
   sequor restore monday.sequor restored --per-machine --listen db1:7400,db2:7400,db3:7400
   sequor restore monday.sequor /var/lib/sequor/broker-1 --plan /etc/sequor/broker-1
   sequor restore --etcd snapshot.db new")]
 pub(crate) struct RestoreArgs {
-    /// Backup to read. `-` reads the standard input.
-    file: PathBuf,
+    /// Backups of one cluster, or directories that contain only such backups. `-` reads one from the standard input.
+    #[arg(required = true, value_name = "FILE")]
+    files: Vec<PathBuf>,
 
     /// Directory to create. If it exists, it must be empty.
     dir: PathBuf,
@@ -146,7 +149,7 @@ pub(crate) fn run(args: &RestoreArgs) -> Result<(), CliError> {
     let cluster_args = &args.cluster_args.cluster;
     let addresses = cluster_args.broker_addresses().map_err(to_failure)?;
     let point = args.point();
-    let input = open_backup(&args.file, "restored")?;
+    let (input, used_files) = open_backups(&args.files, point, "restored")?;
     // The clock is read after the metadata, because the backup in a pipe may start after this command.
     let options = args.cluster_args.options(point);
     warn_about_leftover_files(&args.dir);
@@ -155,18 +158,27 @@ pub(crate) fn run(args: &RestoreArgs) -> Result<(), CliError> {
     let (cluster, report) =
         restore(&args.dir, &addresses, validity_from_days(cluster_args.days), input, &options)
             .map_err(to_failure)?;
-    let next_steps = describe_next_steps(&cluster, args.per_machine.then_some(&args.file));
-    buffered_stdout::print(&format!("{}\n{next_steps}", describe_restore(&report, point)))
+    let mut text = describe_restore(&report, point);
+    if used_files != args.files {
+        text += &describe_used_files(&used_files);
+    }
+    let next_steps = describe_next_steps(&cluster, args.per_machine.then_some(&used_files));
+    buffered_stdout::print(&format!("{text}\n{next_steps}"))
 }
 
-/// Opens a backup, with a progress bar that starts with `verb`.
-pub(super) fn open_backup(file: &Path, verb: &str) -> Result<RestoreInput<'static>, CliError> {
-    if file == Path::new("-") && io::stdin().is_terminal() {
+/// Opens backups, with a progress bar that starts with `verb`. Also returns the files that are needed for `point`.
+pub(super) fn open_backups(
+    files: &[PathBuf],
+    point: Option<RestorePoint>,
+    verb: &str,
+) -> Result<(RestoreInput<'static>, Vec<PathBuf>), CliError> {
+    if files == [Path::new("-")] && io::stdin().is_terminal() {
         return Err(
             CliExitCode::Usage.with_message("the standard input is a terminal: pipe a backup into it")
         );
     }
-    Ok(with_progress_bar(RestoreInput::open_backup(file).map_err(to_failure)?, verb))
+    let (input, used_files) = RestoreInput::open_backups(files, point).map_err(to_failure)?;
+    Ok((with_progress_bar(input, verb), used_files))
 }
 
 fn with_progress_bar<'a>(input: RestoreInput<'a>, verb: &str) -> RestoreInput<'a> {
@@ -181,7 +193,8 @@ fn with_progress_bar<'a>(input: RestoreInput<'a>, verb: &str) -> RestoreInput<'a
 
 fn execute_plan(plan_dir: &Path, args: &RestoreArgs) -> Result<(), CliError> {
     let plan = RestorePlan::load(plan_dir).map_err(to_failure)?;
-    plan.execute(open_backup(&args.file, "restored")?, &args.dir).map_err(to_failure)?;
+    let (input, _) = open_backups(&args.files, plan.point(), "restored")?;
+    plan.execute(input, &args.dir).map_err(to_failure)?;
     let reminder = match RestorePlan::delete(plan_dir) {
         Ok(()) => String::new(),
         Err(error) => format!(
@@ -198,7 +211,10 @@ fn execute_plan(plan_dir: &Path, args: &RestoreArgs) -> Result<(), CliError> {
     ))
 }
 
-fn restore_from_etcd(RestoreArgs { file, dir, cluster_args, .. }: &RestoreArgs) -> Result<(), CliError> {
+fn restore_from_etcd(RestoreArgs { files, dir, cluster_args, .. }: &RestoreArgs) -> Result<(), CliError> {
+    let [file] = &files[..] else {
+        return Err(CliExitCode::Usage.with_message("--etcd imports one snapshot: pass only the newest"));
+    };
     let addresses = cluster_args.cluster.broker_addresses().map_err(to_failure)?;
     let error_context = || format!("cannot import {}", file.display());
     let read = etcd::parse_snapshot(&read_file_or_stdin(file).context(error_context)?.into());

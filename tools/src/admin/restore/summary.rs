@@ -1,13 +1,15 @@
 //! Describes what a restore has kept, undone, dropped and paused, and what the operator does next.
 
-use std::path::Path;
+use std::path::PathBuf;
 
 use sequor_broker::{
-    core::applied_state::restore::UndoneChanges,
+    core::applied_state::restore::{SequenceRates, UndoneChanges},
     setup::{ClusterDir, RestorePoint, RestoreReport},
 };
 use sequor_cli_common::terminal::{
-    humanize::{describe_record_range, format_count_with_noun, format_timestamp},
+    humanize::{
+        describe_record_range, format_coarse_ms, format_count_with_noun, format_thousands, format_timestamp,
+    },
     sanitize::{sanitize, sanitize_path},
     shell_quoting::quote_path,
 };
@@ -17,7 +19,7 @@ use sequor_jobs::TASK_RECORDS;
 use crate::admin::certs::describe_brokers;
 
 pub(super) fn describe_restore(report: &RestoreReport, until: Option<RestorePoint>) -> String {
-    let RestoreReport { point, latest, restored, recovery, ended_sessions, undone } = report;
+    let RestoreReport { point, latest, restored, recovery, ended_sessions, undone, sequence_rates } = report;
     let count = |number: usize, noun| format_count_with_noun(number as u64, noun);
     let mut text = describe_record_range(point.first_offset(), point.end_offset());
     if point.entry_wall_ms() > 0 {
@@ -81,6 +83,23 @@ pub(super) fn describe_restore(report: &RestoreReport, until: Option<RestorePoin
     let known_until = format_timestamp(recovery.known_until_ms.cast_signed());
     text += &list(&format!("Paused, because what happened after {known_until} is unknown"), paused);
     text + "Records that were removed after that time are back, and so are revoked ACL rules.\n"
+        + &describe_sequence_rates(sequence_rates)
+}
+
+fn describe_sequence_rates(rates: &SequenceRates) -> String {
+    let heading = format!(
+        "To choose `recovery resume-ids --skip COUNT`: in the last {} of the log, the sequences advanced by at least",
+        format_coarse_ms(rates.period_ms)
+    );
+    let rows = rates.advanced().map(|(name, rate)| {
+        let total = format_count_with_noun(rate.total_ids, "id");
+        format!("{name}: {total}, and {} in the busiest hour", format_thousands(rate.peak_hour_ids))
+    });
+    list(&heading, rows)
+}
+
+pub(super) fn describe_used_files(files: &[PathBuf]) -> String {
+    list("Restored from", files.iter().map(|file| file.display().to_string()))
 }
 
 fn recreated_tasks(RestoreReport { point, latest, .. }: &RestoreReport) -> impl Iterator<Item = String> {
@@ -129,15 +148,16 @@ fn list(heading: &str, items: impl IntoIterator<Item = String>) -> String {
     if lines.is_empty() { lines } else { format!("\n{heading}:\n{lines}") }
 }
 
-/// Returns the commands that start the cluster. With `planned_backup`, each machine has to restore that file first.
-pub(super) fn describe_next_steps(cluster: &ClusterDir, planned_backup: Option<&Path>) -> String {
+/// Returns the commands that start the cluster. With `planned_backups`, each machine has to restore those files first.
+pub(super) fn describe_next_steps(cluster: &ClusterDir, planned_backups: Option<&[PathBuf]>) -> String {
     let mut text = describe_brokers(cluster);
     text += "Next, stop the old cluster for good, unless you only inspect this one. For a broker on another machine, \
          move its files (broker-N*) there, with copies of ca-peers.pem and ca-clients.pem. Start each broker:\n\n";
     for (id, _) in cluster.brokers() {
-        if let Some(backup) = planned_backup {
+        if let Some(backups) = planned_backups {
+            let files: Vec<_> = backups.iter().map(|file| quote_path(file)).collect();
             let dir = quote_path(&cluster.path().join(format!("broker-{id}")));
-            text += &format!("  sequor restore {} {dir} --plan {dir}\n", quote_path(backup));
+            text += &format!("  sequor restore {} {dir} --plan {dir}\n", files.join(" "));
         }
         text += &format!("  sequor serve --config {}\n", quote_path(&cluster.config_path(*id)));
     }

@@ -11,11 +11,14 @@
 //! it. `sequor_state::cluster::restore` describes the reset.
 
 mod checkpoint_set;
+mod deferred_counters;
 mod kv_import;
 mod log_writer;
 mod point;
 mod report;
+mod sequence_rates;
 mod synthetic_entries;
+mod time_search;
 
 use sequor_injected_bugs::inject_bug;
 use sequor_protocol::{ClockStatus, backup::BackupMetadata};
@@ -26,7 +29,7 @@ use sequor_state::{
         initial_state::{InitialConfigError, Member},
         restore::first_revision_at,
     },
-    entry_effects::EntryEffect,
+    entry_effects::{EntryEffect, EntryEffectIter},
     feature_level::supported_feature_level,
     state_machine::StateMachine,
 };
@@ -40,8 +43,12 @@ pub use self::{
     log_writer::{LogWriter, RestoreTarget},
     point::{EntryCut, RestorePoint},
     report::{RestoreReport, UndoneChanges},
+    sequence_rates::{SequenceRate, SequenceRates},
 };
-use self::{point::decode_effects, synthetic_entries::SyntheticEntries};
+use self::{
+    deferred_counters::DeferredCounters, point::decode_effects, synthetic_entries::SyntheticEntries,
+    time_search::TimeSearch,
+};
 use super::indexed_state_machine::AppliedState;
 use crate::core::{CoreStartupState, HaltReason, SaveCheckpointError, StateDecodeError};
 
@@ -64,7 +71,7 @@ pub struct RestoreSource<I> {
     pub checkpoints: Vec<CoreStartupState>,
     /// The id of the entry before the first of `entries`.
     pub prev_entry: EntryId,
-    /// The metadata, if the source is a backup.
+    /// The metadata, if the source is a backup. For several backups, it is that of the newest.
     pub backup: Option<BackupMetadata>,
     /// The log.
     pub entries: I,
@@ -76,7 +83,8 @@ pub struct RestoreSource<I> {
 pub enum RestoreFailure {
     /// The point precedes the oldest checkpoint.
     #[error(
-        "the backup does not reach back to {requested}: its earliest point is {earliest}. Use an older backup"
+        "the backup does not reach back to {requested}: its earliest point is {earliest}. Pass older backups \
+         too: `sequor restore OLD NEW DIR`"
     )]
     TooEarly {
         /// The requested point.
@@ -86,13 +94,23 @@ pub enum RestoreFailure {
     },
     /// The point is after the end of the backup.
     #[error(
-        "the backup ends before {requested}: its latest point is {latest}. Use a newer backup, or restore all of it"
+        "the backup ends before {requested}: its latest point is {latest}. Add a newer backup, or restore all of it"
     )]
     TooLate {
         /// The requested point.
         requested: RestorePoint,
         /// The latest point of the same kind.
         latest: RestorePoint,
+    },
+    /// The brokers' clocks were wrong, so several points of the log may have the requested time.
+    #[error(
+        "the brokers' clocks were set back, so {} does not identify one point of the log. Use --until with an offset \
+         from `sequor tail`, or --until-revision with a revision from `sequor kv history`",
+        RestorePoint::Time(*.requested_ms)
+    )]
+    AmbiguousTime {
+        /// The requested time, in milliseconds since the Unix epoch.
+        requested_ms: u64,
     },
     /// The time of the restore is before the source's last write, or would repeat its fencing tokens.
     #[error(
@@ -170,6 +188,12 @@ impl<E: From<RestoreFailure>, I: Iterator<Item = Result<Entry, E>>> RestoreSourc
             source: AppliedState::new(start, prev_entry.index + 1, supported_feature_level()),
             newest_checkpoint: checkpoints.pop(),
             after_point: None,
+            time_search: match options.until {
+                Some(RestorePoint::Time(target_ms)) => Some(TimeSearch::new(target_ms, backup)),
+                _ => None,
+            },
+            deferred_counters: DeferredCounters::default(),
+            sequence_rates: SequenceRates::default(),
             writer: LogWriter::new(prev_entry, targets),
         };
         drop(checkpoints);
@@ -206,7 +230,8 @@ impl<E: From<RestoreFailure>, I: Iterator<Item = Result<Entry, E>>> RestoreSourc
         }
 
         inject_bug!(RestoreFromLaterCheckpoint, return Ok(newest));
-        let earliest = |checkpoint: &CoreStartupState| requested.earliest_after(checkpoint.state());
+        let earliest =
+            |checkpoint: &CoreStartupState| requested.earliest_in(checkpoint.state(), self.backup.as_ref());
         let found = self.checkpoints.iter().rfind(|checkpoint| earliest(checkpoint) <= requested);
         found.ok_or_else(|| RestoreFailure::TooEarly { requested, earliest: earliest(&self.checkpoints[0]) })
     }
@@ -221,14 +246,25 @@ struct Restore<'a> {
     newest_checkpoint: Option<CoreStartupState>,
     /// Once the point is reached: the state there, and the new state.
     after_point: Option<(StateMachine, SyntheticEntries)>,
+    time_search: Option<TimeSearch>,
+    deferred_counters: DeferredCounters,
+    sequence_rates: SequenceRates,
     writer: LogWriter<'a>,
 }
 
 impl Restore<'_> {
     fn push(&mut self, entry: &Entry) -> Result<(), RestoreFailure> {
+        let mut can_be_point = entry.index > self.source.applied_index();
+        if let Ok(effects) = EntryEffectIter::from_entry_data(entry.data.clone()) {
+            if let Some(search) = &mut self.time_search {
+                can_be_point &= search.observe(effects.header.wall_ms, effects.header.log_time_ms)?;
+            }
+            self.sequence_rates.observe(effects, self.source.machine());
+        }
+
         if self.after_point.is_some() {
             self.keep_irreversible_writes(&decode_effects(entry)?)?;
-        } else if let Some(point) = self.options.until.filter(|_| entry.index > self.source.applied_index())
+        } else if let Some(point) = self.options.until.filter(|_| can_be_point)
             && let Some(cut) = point.cut_entry(entry)?
         {
             self.stop_at(cut)?;
@@ -269,6 +305,7 @@ impl Restore<'_> {
             if let EntryEffect::Commit(later) = effect
                 && let Some(kept) =
                     new.state().irreversible_writes(point, &later.op, &self.options.kept_namespaces)
+                && let Some(kept) = self.deferred_counters.defer(kept)
             {
                 new.add_commit(kept, &mut self.writer)?;
             }
@@ -298,6 +335,7 @@ impl Restore<'_> {
 
     fn finish(mut self, members: Vec<Member>) -> Result<RestoreReport, RestoreFailure> {
         self.check_clock()?;
+        self.time_search.take().map_or(Ok(()), TimeSearch::finish)?;
         let latest = self.source.machine();
         let undone = self.after_point.as_ref().map(|(point, _)| UndoneChanges::between(point, latest));
         let recovery = latest.next_recovery_state(self.source_time_ms());
@@ -305,6 +343,7 @@ impl Restore<'_> {
             .after_point
             .take()
             .unwrap_or_else(|| self.start_new_state(&self.source, self.log_time_at_end_ms()));
+        self.deferred_counters.write(&mut new, &mut self.writer)?;
 
         let now_ms = self.options.now_ms;
         let log_time_ms = new.log_time_ms();
@@ -323,7 +362,15 @@ impl Restore<'_> {
         }
 
         let restored = new.finish(self.writer)?;
-        Ok(RestoreReport { point, latest: latest.clone(), restored, recovery, ended_sessions, undone })
+        Ok(RestoreReport {
+            point,
+            latest: latest.clone(),
+            restored,
+            recovery,
+            ended_sessions,
+            undone,
+            sequence_rates: self.sequence_rates,
+        })
     }
 }
 

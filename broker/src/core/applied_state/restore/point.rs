@@ -13,6 +13,7 @@ use sequor_state::{
 use sequor_wal::Entry;
 use serde::{Deserialize, Serialize};
 
+use super::time_search::corrected_time_ms;
 use crate::core::HaltReason;
 
 /// The last millisecond of the year 9999, after which RFC 3339 has no times.
@@ -58,6 +59,15 @@ impl RestorePoint {
     #[must_use]
     pub fn earliest_after(self, state: &StateMachine) -> Self {
         self.next_after(state.end_offset(), state.kv().revision(), state.entry_wall_ms())
+    }
+
+    /// Like [`RestorePoint::earliest_after`], but corrects a time that the end of a later backup proves to be ahead.
+    #[must_use]
+    pub fn earliest_in(self, state: &StateMachine, backup: Option<&BackupMetadata>) -> Self {
+        match corrected_time_ms(backup, state.entry_wall_ms(), state.log_time_ms()) {
+            Some(time_ms) => self.next_after(state.end_offset(), state.kv().revision(), time_ms),
+            None => self.earliest_after(state),
+        }
     }
 
     /// Returns the latest point of this kind in a backup.

@@ -8,6 +8,7 @@ use sequor_protocol::{
 };
 use sequor_state::{cluster::restore::EndedSessions, state_machine::StateMachine};
 
+use super::SequenceRates;
 use crate::core::CoreStartupState;
 
 /// The result of a restore.
@@ -25,6 +26,8 @@ pub struct RestoreReport {
     pub ended_sessions: EndedSessions,
     /// `None` if the source has no write after the point.
     pub undone: Option<UndoneChanges>,
+    /// How fast the id sequences have advanced.
+    pub sequence_rates: SequenceRates,
 }
 
 /// The difference between the restore point and the end of the source.
