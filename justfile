@@ -102,7 +102,7 @@ second-tier:
 # Simulate each fault profile, with `factor` times the default number of seeds
 [group('test')]
 simulate factor='1' start='0': build
-    for profile in swarm:20 loss:8 members:10 busy:2 limits:5 narrow:2 congested:2 transactions:30; do \
+    for profile in swarm:20 loss:8 members:10 busy:2 limits:5 narrow:2 congested:2 transactions:30 space:5; do \
         {{ programs }}/sequor-lab simulate --profile "${profile%:*}" --start {{ start }} \
             --seeds $((${profile#*:} * {{ factor }})) || exit; \
     done

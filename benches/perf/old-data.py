@@ -187,6 +187,7 @@ def fill_trimmed(cluster, args):
     first = cluster.segments("broker-1")[0]
     trimmed_mib = 2 * args.segment_mib + 1
     cluster.fill(trimmed_mib)
+    cluster.sequor("topic", "trim", "dense", "--before", trimmed_mib * LINES_PER_MIB)
     cluster.sequor("trim", "--before", trimmed_mib * LINES_PER_MIB, "--yes", "--no-wait")
     cluster.fill(args.seed_mib)
     wait_for("the trim to delete a segment", lambda: not first.exists(), 0.2, 60)
@@ -205,9 +206,10 @@ def load(cluster, args, attempts):
         return backup.wait() == 0
 
     cluster.sequor("kv", "retain", "1s")
+    cluster.sequor("topic", "create", "dense", "--retention", f"{args.keep_mib}MiB")
     firsts = [cluster.segments(broker)[0] for broker in cluster.brokers]
     cluster.fill(args.keep_mib + 3 * args.segment_mib)
-    appender = cluster.start_client("append", stdin=PIPE)
+    appender = cluster.start_client("append", "--topic", "dense", stdin=PIPE)
     stop = threading.Event()
     written_mib = 0
     started = time.monotonic()
@@ -229,7 +231,7 @@ def main():
     for flag, default, meaning in [
         ("--log-mib", 8192, "size of the log of the first four rows"),
         ("--seed-mib", 4096, "size of the log in `seed`"),
-        ("--keep-mib", 1024, "`keep_bytes` in `load`"),
+        ("--keep-mib", 1024, "the retention and the window in `load`"),
         ("--load-mib", 26, "appends per second in `load`"),
         ("--segment-mib", 64, "size of a segment"),
         ("--seconds", 3, "duration of each measurement in `latency`"),
@@ -263,7 +265,7 @@ def main():
                         measure(row, build, cluster)
     for build, attempts in [("old", args.old_attempts), ("new", args.attempts)]:
         if "load" in args.rows and attempts:
-            with Cluster(args, getattr(args, build), 3, keep_bytes=args.keep_mib * MIB) as cluster:
+            with Cluster(args, getattr(args, build), 3, window_bytes=args.keep_mib * MIB) as cluster:
                 measure(load, build, cluster, attempts)
 
 

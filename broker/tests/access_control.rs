@@ -7,11 +7,12 @@ use sequor_client::protocol::{
     ChangeMemberRequest, ChangeTopicRequest, Compare, CompareOp, Epoch, FenceScope, GetEndRequest,
     GetStatusRequest, IdempotencyKey, Instance, InvalidRequestPart, KeepAliveRequest, KeyRange, LeaseId,
     ListFencesRequest, ListGroupsRequest, ListLeasesRequest, ListMembersRequest, ListProducersRequest,
-    ListTopicsRequest, ListTransactionsRequest, MemberChange, OPERATIONS, Offset, Op, OpenSessionRequest,
-    ProducerId, RaiseFeatureLevelRequest, RangeQuery, RangeRequest, Rejection, Request, ResolveRequest,
-    Response, RetainRequest, RetireRequest, Revision, RevokeRequest, Sequence, SessionPurpose, StageTarget,
-    StagedAction, SubscribeRequest, TopicChange, TopicRetention, TransactionOwner, TrimRequest, TxnBranch,
-    TxnRequest, WatchQuery,
+    ListRetentionRulesRequest, ListTopicsRequest, ListTransactionsRequest, MemberChange, OPERATIONS, Offset,
+    Op, OpenSessionRequest, PreviewRetentionRequest, ProducerId, RaiseFeatureLevelRequest, RangeQuery,
+    RangeRequest, Rejection, Request, ResolveRequest, Response, RetainRequest, RetentionScope, RetireRequest,
+    Revision, RevokeRequest, Sequence, SessionPurpose, SetRetentionRuleRequest, StageTarget, StagedAction,
+    SubscribeRequest, TopicChange, TopicRetention, TransactionOwner, TrimRequest, TxnBranch, TxnRequest,
+    WatchQuery,
     batch::Record,
     stored::{StoredValue as _, kinds},
 };
@@ -69,7 +70,8 @@ fn requests_with_rules(producer: ProducerId) -> Vec<(Request, &'static str)> {
         (txn_request(1, vec![Op::put("invoices/1", "x")]), "write keys:invoices/"),
         (RangeRequest { query: RangeQuery::new(keys()), history: false }.into(), "read keys:invoices/"),
         (WatchQuery::new(keys()).into(), "read keys:"),
-        (RetainRequest { oldest: None, history_ms: Some(1000) }.into(), "admin"),
+        (RetainRequest { oldest: None, history_ms: Some(1000), history_bytes: None }.into(), "admin"),
+        (RetainRequest { oldest: None, history_ms: None, history_bytes: Some(1 << 20) }.into(), "admin"),
         (ListFencesRequest { from: None, limit: 9 }.into(), "read log"),
         (SubscribeRequest::all(Offset(0)).into(), "read log"),
         (GetEndRequest::current().into(), "read log"),
@@ -81,15 +83,34 @@ fn requests_with_rules(producer: ProducerId) -> Vec<(Request, &'static str)> {
         (BackupChunkRequest::Hold { backup: 1, from: 0 }.into(), "backup"),
         (ListGroupsRequest { keys: KeyRange::one("\0group\0offset\0billing\0") }.into(), "group billing"),
         (
-            ChangeTopicRequest { name: "orders".into(), change: TopicChange::Create(TopicRetention::Log) }
-                .into(),
+            ChangeTopicRequest {
+                name: "orders".into(),
+                change: TopicChange::Create(TopicRetention::Inherited),
+            }
+            .into(),
             "manage topic:orders",
         ),
         (ListTopicsRequest { from: String::new(), limit: 9 }.into(), "read state"),
         (RaiseFeatureLevelRequest { level: 1 }.into(), "admin"),
         (stage_request(StageTarget::Continue, producer, 1, &[Record::new("x")]), "append producer:billing/*"),
         (ListTransactionsRequest::first_page().into(), "read state"),
+        (
+            SetRetentionRuleRequest {
+                prefix: "a".into(),
+                retention: TopicRetention::FOREVER,
+                may_shorten: false,
+            }
+            .into(),
+            "admin",
+        ),
+        (ListRetentionRulesRequest.into(), "read state"),
+        (preview_request(RetentionScope::Prefix("a".into())), "read state"),
+        (preview_request(RetentionScope::Topic("orders".into())), "manage topic:orders"),
     ]
+}
+
+fn preview_request(scope: RetentionScope) -> Request {
+    PreviewRetentionRequest { scope, retention: TopicRetention::FOREVER, from: None }.into()
 }
 
 /// Sends a request and returns its response, or `None` if the response needs a disk read, as a backup chunk does.

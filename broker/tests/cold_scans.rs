@@ -9,7 +9,7 @@ use sequor_client::protocol::{
 
 use crate::{
     manual_cluster::*,
-    retention::{trim, write_checkpoint},
+    retention::{by_age, set_rule, trim, write_checkpoint},
     topic_storage::append_to,
 };
 
@@ -144,9 +144,10 @@ fn rebatched_retry_causes_no_page_fault() {
 #[test]
 fn deleting_segments_and_starting_a_scrub_cause_no_page_fault() {
     let mut cluster = cluster_with_records();
+    set_rule(&mut cluster, "", by_age(0));
     trim(&mut cluster, END.0);
     let oldest = Some(cluster.core(1).state().kv().revision());
-    cluster.call(RetainRequest { oldest, history_ms: None }.into());
+    cluster.call(RetainRequest { oldest, history_ms: None, history_bytes: None }.into());
     evict_page_cache(&mut cluster);
     (0..2).for_each(|_| write_checkpoint(&mut cluster, 1));
     assert!(cluster.core(1).log().first_index() > 1);

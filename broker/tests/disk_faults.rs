@@ -377,7 +377,8 @@ fn trim_frees_space_while_writes_are_rejected() {
     let producer = cluster.open_producer("a");
     cluster.disks.iter().for_each(|disk| disk.set_full(true));
     let next = write_until_full(&mut cluster, producer);
-    assert!(!cluster.core(1).is_checkpoint_due(0, 1_000_000), "a checkpoint would free nothing");
+    (0..2).for_each(|_| write_checkpoint(&mut cluster, 1));
+    assert!(!cluster.core(1).is_checkpoint_due(0, 1_000_000), "another checkpoint would free nothing");
     trim(&mut cluster, next);
     assert_segments_are_deleted(&mut cluster, 4);
 }
@@ -425,14 +426,13 @@ fn follower_that_cannot_store_a_trim_fetches_a_snapshot_once_that_fits() {
 }
 
 #[test]
-fn expired_topic_frees_a_full_disk_without_another_trim() {
+fn expired_topic_frees_a_full_disk_without_a_trim() {
     let mut cluster = ManualCluster::with_leader();
     cluster.call(create_topic_request("t", TopicRetention::Own { age_ms: Some(5_000), bytes: None }));
     let producer = cluster.open_producer("a");
     cluster.disks.iter().for_each(|disk| disk.set_full(true));
     let request = |sequence| append_to("t", producer, sequence, LARGE_BYTES);
-    let next = (0..).find(|next| matches!(cluster.call(request(*next)), Response::Rejected(_))).unwrap();
-    trim(&mut cluster, next);
+    assert!((0..100).any(|next| matches!(cluster.call(request(next)), Response::Rejected(_))));
     assert_segments_are_deleted(&mut cluster, 15);
 }
 
@@ -459,7 +459,8 @@ fn compaction_frees_space_while_writes_are_rejected() {
     for is_explicit in [true, false] {
         let mut cluster = ManualCluster::with_leader();
         let producer = cluster.open_producer("a");
-        let retain = |oldest, history_ms| Request::Retain(RetainRequest { oldest, history_ms });
+        let retain =
+            |oldest, history_ms| Request::Retain(RetainRequest { oldest, history_ms, history_bytes: None });
         if !is_explicit {
             cluster.call(retain(None, Some(2_000)));
         }

@@ -9,7 +9,7 @@ use std::{
 
 use sequor_broker::{config::PartialConfig, testing::Cluster};
 use sequor_client::{
-    Client, Record, TailError,
+    Client, Record, TailError, TopicRetention,
     core::SubscriptionFailure,
     protocol::{BrokerId, Offset, Rejection},
 };
@@ -42,35 +42,29 @@ async fn append_until_removed(cluster: &Cluster, client: &Client, brokers: &[Bro
 }
 
 #[test]
-fn retention_trims_by_size_and_by_age() {
+fn segments_of_expired_records_are_deleted_without_a_trim_and_other_topics_keep_theirs() {
     run_with_timeout(async {
-        let settings = PartialConfig { segment_bytes: Some(8 << 20), ..PartialConfig::default() };
-        for (settings, retained_range) in [
-            (PartialConfig { keep_bytes: Some(20 << 20), ..settings.clone() }, (20 << 20)..=(34 << 20)),
-            (PartialConfig { keep_hours: Some(0), ..settings }, 0..=(10 << 20)),
-        ] {
-            let cluster =
-                Cluster::builder().broker_count(1).config_overrides(settings).start().await.unwrap();
-            let client = Client::connect(&cluster.client_config()).await.unwrap();
-            let producer = client.producer("p").open().await.unwrap();
-            for _ in 0..120 {
-                producer.append(Record::new(vec![b'x'; VALUE_BYTES])).await.unwrap();
-            }
-
-            loop {
-                let end = client.end().await.unwrap();
-                let retained = (end.end.0 - end.first.0) as usize * VALUE_BYTES;
-                if retained <= *retained_range.end() {
-                    assert!(
-                        retained >= *retained_range.start(),
-                        "retention keeps too little: {retained} bytes"
-                    );
-                    break;
-                }
-                sleep(Duration::from_millis(50)).await;
-            }
-            cluster.stop().await.unwrap();
+        let settings = PartialConfig {
+            segment_bytes: Some(8 << 20),
+            window_bytes: Some(8 << 20),
+            ..PartialConfig::default()
+        };
+        let cluster = Cluster::builder().broker_count(1).config_overrides(settings).start().await.unwrap();
+        let client = Client::connect(&cluster.client_config()).await.unwrap();
+        client
+            .topics()
+            .create("busy", TopicRetention::Own { age_ms: None, bytes: Some(1 << 20) })
+            .await
+            .unwrap();
+        let producer = client.producer("p").open().await.unwrap();
+        producer.append(Record::new("kept").with_topic("quiet")).await.unwrap();
+        while first_segment(&cluster.dir().path().join("broker-1")) < 3 {
+            producer.append(Record::new(vec![b'x'; VALUE_BYTES]).with_topic("busy")).await.unwrap();
         }
+
+        let first = client.tail_topic("quiet", 0).await.unwrap().recv().await.unwrap();
+        assert_eq!(first.value.as_deref(), Some(&b"kept"[..]));
+        cluster.stop().await.unwrap();
     });
 }
 

@@ -1,6 +1,6 @@
 //! The bytes of removed records leave the disks, also if the log gets no further writes.
 
-use sequor_broker::core::{CoreStartupState, RetentionPolicy, Subscription};
+use sequor_broker::core::{Subscription, WindowLimits};
 use sequor_client::{
     Record,
     protocol::{
@@ -9,12 +9,11 @@ use sequor_client::{
         batch::{Batch, BatchBuilder},
     },
 };
-use sequor_state::entry_effects::FEATURE_LEVEL;
 use sequor_wal::Disk as _;
 
 use crate::{
     manual_cluster::*,
-    retention::{trim, write_checkpoint},
+    retention::{by_age, set_rule, write_checkpoint},
 };
 
 const MINUTE_MS: u64 = 60_000;
@@ -29,14 +28,9 @@ struct QuietCluster {
 }
 
 impl QuietCluster {
-    fn start(retention: RetentionPolicy) -> Self {
-        let mut cluster = ManualCluster::start();
-        for id in 1..=3 {
-            let start = CoreStartupState::initial(CLUSTER, &genesis());
-            let disk = cluster.disks[id - 1].clone();
-            cluster.cores[id - 1] = restart_with_retention(retention, start, &disk, id as u64, FEATURE_LEVEL);
-        }
-        cluster.elect_first_broker();
+    fn start(window_hours: u64) -> Self {
+        let mut cluster =
+            ManualCluster::with_window(WindowLimits { age_ms: window_hours * HOUR_MS, bytes: None });
         let producer = cluster.open_producer("p");
         Self { cluster, newest_checkpoints: [0; 3], producer, next_sequence: 0 }
     }
@@ -104,7 +98,8 @@ impl QuietCluster {
 
 #[test]
 fn trimmed_record_leaves_all_disks_in_the_estimated_time_and_the_rest_of_its_batch_stays() {
-    let mut quiet = QuietCluster::start(RetentionPolicy { keep_bytes: None, age_ms: Some(8 * HOUR_MS) });
+    let mut quiet = QuietCluster::start(8);
+    set_rule(&mut quiet.cluster, "", by_age(HOUR_MS));
     quiet.change_topic("audit", TopicChange::Create(TopicRetention::FOREVER));
     quiet.append("other", &["expiring value"]);
     quiet.append("audit", &["removed value", "kept value"]);
@@ -134,7 +129,8 @@ fn trimmed_record_leaves_all_disks_in_the_estimated_time_and_the_rest_of_its_bat
 
 #[test]
 fn age_limit_trims_a_quiet_log_within_twenty_minutes_and_never_early() {
-    let mut quiet = QuietCluster::start(RetentionPolicy { keep_bytes: None, age_ms: Some(2 * HOUR_MS) });
+    let mut quiet = QuietCluster::start(25);
+    set_rule(&mut quiet.cluster, "", by_age(2 * HOUR_MS));
     quiet.append("events", &["first"]);
     quiet.advance_ms(HOUR_MS);
     quiet.append("events", &["second"]);
@@ -145,40 +141,24 @@ fn age_limit_trims_a_quiet_log_within_twenty_minutes_and_never_early() {
 }
 
 #[test]
-fn segments_that_were_rolled_by_age_count_with_their_content_towards_the_size_limit() {
-    let mut quiet =
-        QuietCluster::start(RetentionPolicy { keep_bytes: Some(1 << 20), age_ms: Some(8 * HOUR_MS) });
-    for _ in 0..6 {
-        quiet.append("events", &["small"]);
-        quiet.advance_ms(HOUR_MS);
-    }
-    assert!(quiet.cluster.core(1).log().segment_first_indexes().count() > 2);
-    assert_eq!(quiet.cluster.core(1).first_offset(), Offset(0));
-}
-
-#[test]
-fn without_retention_a_removed_record_stays_until_the_advised_trim() {
-    let mut quiet = QuietCluster::start(RetentionPolicy::default());
+fn removed_record_stays_on_disk_for_the_window_and_then_leaves_by_itself() {
+    let mut quiet = QuietCluster::start(25);
     quiet.append("events", &["removed value", "second"]);
     assert_eq!(quiet.erasure_estimate("events"), TopicErasure::Done);
     quiet.trim_topic("events", 1);
-    quiet.advance_ms(6 * HOUR_MS);
-    assert_eq!(
-        (quiet.erasure_estimate("events"), quiet.count_disks_containing("removed value")),
-        (TopicErasure::AfterTrim(Offset(2)), 3)
-    );
+    quiet.advance_ms(25 * HOUR_MS);
+    assert_eq!(quiet.count_disks_containing("removed value"), 3);
 
-    trim(&mut quiet.cluster, 2);
     quiet.wait_for_erasure("events");
     assert_eq!(quiet.count_disks_containing("removed value"), 0);
 }
 
 /// Returns a cluster whose topic `audit` has one extent of 12 batches, written an hour apart.
 fn cluster_with_one_extent(is_relocated: bool) -> QuietCluster {
-    let age_ms = is_relocated.then_some(HOUR_MS);
-    let mut quiet = QuietCluster::start(RetentionPolicy { keep_bytes: None, age_ms });
+    let mut quiet = QuietCluster::start(if is_relocated { 1 } else { 25 });
     quiet.change_topic("audit", TopicChange::Create(TopicRetention::FOREVER));
     for _ in 0..12 {
+        quiet.cluster.cores.iter_mut().for_each(|core| core.roll_segment());
         quiet.advance_ms(HOUR_MS);
         quiet.append("audit", &["value"]);
     }

@@ -220,7 +220,7 @@ fn old_values_of_long_keys_are_relocated_so_that_the_log_is_freed() {
             .commit_ops((first..first + 200).map(|number| Op::put(key(number, 4000), [b'v'; 20].to_vec())));
     }
 
-    cluster.call(RetainRequest { oldest: None, history_ms: Some(0) }.into());
+    cluster.call(RetainRequest { oldest: None, history_ms: Some(0), history_bytes: None }.into());
     let producer = cluster.open_producer("a");
     let next = fill_segments(&mut cluster, producer, 0);
     trim(&mut cluster, next);

@@ -23,7 +23,7 @@ fn trim_all(cluster: &mut ManualCluster) {
 }
 
 /// Returns the changes after `oldest` with their previous values, and the keys at each revision up to `newest`.
-fn read_history(
+pub(crate) fn read_history(
     cluster: &mut ManualCluster,
     oldest: Revision,
     newest: Revision,
@@ -61,7 +61,7 @@ fn key_history_stays_readable_while_many_trims_delete_its_segments() {
     let put = |key: &str, text: &str| Op::put(format!("app/{key}"), text.repeat(20_000));
     cluster.commit_ops([put("constant", "c"), put("replaced", "r"), put("deleted", "d")]);
     let oldest = cluster.core(1).state().kv().revision();
-    cluster.call(RetainRequest { oldest: Some(oldest), history_ms: None }.into());
+    cluster.call(RetainRequest { oldest: Some(oldest), history_ms: None, history_bytes: None }.into());
 
     let mut next = 0;
     for round in ["1", "2", "3"] {

@@ -2,7 +2,7 @@
 
 use sequor_client::protocol::{
     AppendRequest, Epoch, GetEndRequest, LogBounds, Offset, OffsetSpec, Request, Response, Sequence,
-    TrimResponse, batch::BatchBuilder,
+    batch::BatchBuilder,
 };
 
 use crate::{
@@ -88,7 +88,7 @@ fn lookup_after_clock_jumps_returns_an_offset_where_the_timestamp_is_crossed() {
 fn lookup_before_the_first_untrimmed_record_returns_that_record() {
     let (mut cluster, times_ms) = cluster_with_writes_at((0..300).map(|number| TODAY_MS + number * 10));
     // Trim in the middle of a batch.
-    assert_eq!(trim(&mut cluster, 446), Response::Trim(TrimResponse { first: Offset(446) }));
+    trim(&mut cluster, 446);
     assert_lookups(&mut cluster, &times_ms, 446);
 
     // Repeat after the trimmed segments have been deleted.

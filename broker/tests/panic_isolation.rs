@@ -126,7 +126,7 @@ fn a_failed_expiry_does_not_delay_other_leases() {
 fn values_whose_relocation_has_panicked_are_relocated_later() {
     let mut cluster = ManualCluster::with_leader();
     cluster.transact(put("old"));
-    cluster.call(RetainRequest { oldest: None, history_ms: Some(0) }.into());
+    cluster.call(RetainRequest { oldest: None, history_ms: Some(0), history_bytes: None }.into());
     let producer = cluster.open_producer("a");
     let next = fill_segments(&mut cluster, producer, 0);
     trim(&mut cluster, next);

@@ -41,5 +41,10 @@ pub(crate) async fn read_values(client: &Client) -> Vec<String> {
 
 /// Trims the log without regard to the consumer groups, as retention does. Returns the first readable offset.
 pub(crate) async fn trim_as_retention(client: &Client, before: Offset) -> Offset {
-    client.call(TrimRequest { before, reclaim_now: true }).await.unwrap().first
+    loop {
+        let first = client.call(TrimRequest { before, reclaim_now: true }).await.unwrap().first;
+        if first >= before {
+            return first;
+        }
+    }
 }

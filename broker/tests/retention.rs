@@ -2,18 +2,17 @@
 //! everywhere.
 
 use sequor_broker::core::{
-    CHECKPOINTS_KEPT, CoreStartupState, HaltReason, RetentionPolicy, Subscription,
+    CHECKPOINTS_KEPT, CoreStartupState, HaltReason, Subscription,
     applied_state::snapshot::{Snapshot, SnapshotInstallStep},
 };
 use sequor_client::{
     core::Transaction,
     protocol::{
         BrokerId, Epoch, GetEndRequest, KeyRange, LogBounds, Offset, Op, ProducerId, RangeQuery,
-        RangeRequest, Rejection, Request, Response, RetainRequest, Revision, Sequence, SubscribeRequest,
-        TrimRequest, TrimResponse, WatchQuery,
+        RangeRequest, Rejection, Request, Response, RetainRequest, Revision, Sequence,
+        SetRetentionRuleRequest, SubscribeRequest, TopicRetention, TrimRequest, TrimResponse, WatchQuery,
     },
 };
-use sequor_state::entry_effects::FEATURE_LEVEL;
 use sequor_wal::{
     BrokerIdentity, Checkpoint, Disk, IoPriority, RawLogItem, disk::memory::MemoryDisk, read_gap_entries,
     snapshot_install,
@@ -44,6 +43,16 @@ fn value_of(cluster: &mut ManualCluster, key: &'static str) -> Option<String> {
 
 pub(crate) fn trim(cluster: &mut ManualCluster, before: u64) -> Response {
     cluster.call(Request::Trim(TrimRequest { before: Offset(before), reclaim_now: false }))
+}
+
+pub(crate) fn by_age(age_ms: u64) -> TopicRetention {
+    TopicRetention::Own { age_ms: Some(age_ms), bytes: None }
+}
+
+pub(crate) fn set_rule(cluster: &mut ManualCluster, prefix: &str, retention: TopicRetention) {
+    let response =
+        cluster.call(SetRetentionRuleRequest { prefix: prefix.into(), retention, may_shorten: true }.into());
+    assert!(matches!(response, Response::SetRetentionRule(_)), "{response:?}");
 }
 
 /// Appends records until several segments are full. Returns the next sequence number.
@@ -78,7 +87,7 @@ fn trim_removes_only_the_records_before_its_offset() {
     let mut cluster = ManualCluster::with_leader();
     let producer = cluster.open_producer("a");
     (0..10).for_each(|first| _ = cluster.call(append_request(producer, first, "x")));
-    assert_eq!(trim(&mut cluster, 7), Response::Trim(TrimResponse { first: Offset(7) }));
+    trim(&mut cluster, 7);
     assert_eq!(
         trim(&mut cluster, 3),
         Response::Trim(TrimResponse { first: Offset(7) }),
@@ -133,20 +142,8 @@ fn wall_clock_jumps_do_not_trigger_age_based_retention() {
 
     let today_ms = 1_800_000_000_000;
     let day_ms = 24 * HOUR_MS;
-    let mut cluster = ManualCluster::start();
-    let retention = RetentionPolicy { keep_bytes: None, age_ms: Some(HOUR_MS) };
-    for id in 1..=3 {
-        let disk = cluster.disks[usize::try_from(id - 1).unwrap()].clone();
-        *cluster.core(id) = restart_with_retention(
-            retention,
-            CoreStartupState::initial(CLUSTER, &genesis()),
-            &disk,
-            id,
-            FEATURE_LEVEL,
-        );
-    }
-
-    cluster.elect_first_broker();
+    let mut cluster = ManualCluster::with_leader();
+    set_rule(&mut cluster, "", by_age(HOUR_MS));
     let producer = cluster.open_producer("a");
     cluster.set_clocks([today_ms; 3]);
     fill_segments(&mut cluster, producer, 0);
@@ -169,7 +166,7 @@ fn live_values_are_relocated_when_they_block_segment_deletion() {
     put(&mut cluster, writer, 0, "old");
 
     // Only the newest versions of keys can be read.
-    cluster.call(Request::Retain(RetainRequest { oldest: None, history_ms: Some(0) }));
+    cluster.call(Request::Retain(RetainRequest { oldest: None, history_ms: Some(0), history_bytes: None }));
     let producer = cluster.open_producer("a");
     let next = fill_segments(&mut cluster, producer, 0);
     trim(&mut cluster, next);
@@ -179,7 +176,7 @@ fn live_values_are_relocated_when_they_block_segment_deletion() {
     assert_eq!(cluster.core(1).log().first_index(), 1, "a live value is stored in the first segment");
 
     let before = cluster.core(1).state().hash();
-    cluster.advance_ticks(4);
+    cluster.advance_ticks(8);
     assert_ne!(cluster.core(1).state().hash(), before, "log time has passed with the entry");
 
     for _ in 0..2 {
@@ -214,7 +211,7 @@ fn immediate_trim_frees_disk_space_without_further_writes() {
     let mut cluster = ManualCluster::with_leader();
     let writer = cluster.open_producer("writer");
     put(&mut cluster, writer, 0, "old");
-    cluster.call(Request::Retain(RetainRequest { oldest: None, history_ms: Some(0) }));
+    cluster.call(Request::Retain(RetainRequest { oldest: None, history_ms: Some(0), history_bytes: None }));
     let producer = cluster.open_producer("a");
     let next = fill_segments(&mut cluster, producer, 0);
     trim(&mut cluster, next - 1);
@@ -240,14 +237,14 @@ fn watcher_whose_changes_are_compacted_gets_a_snapshot() {
     cluster.run_until_idle();
     assert!(matches!(cluster.poll_response(), Some((id, Response::Watch(_))) if id == request_id));
 
-    cluster.call(Request::Retain(RetainRequest { oldest: None, history_ms: Some(0) }));
+    cluster.call(Request::Retain(RetainRequest { oldest: None, history_ms: Some(0), history_bytes: None }));
     let producer = cluster.open_producer("a");
     let next = fill_segments(&mut cluster, producer, 0);
     trim(&mut cluster, next);
 
     for _ in 0..2 {
         (0..2).for_each(|_| write_checkpoint(&mut cluster, 1));
-        cluster.advance_ticks(4);
+        cluster.advance_ticks(8);
     }
     assert!(cluster.core(1).log().first_index() > 10);
 

@@ -67,6 +67,23 @@ fn retry_returns_the_original_result_after_its_revision_is_compacted() {
     });
 }
 
+#[test]
+fn retried_allocation_returns_its_ids_after_only_the_history_of_counters_is_compacted() {
+    simulate(1, 1, async |cluster| {
+        let client = cluster.client().await.unwrap();
+        client.kv().set_retention_bytes(2000).await.unwrap();
+        client.ids("order").take(100).await.unwrap();
+
+        let take = async |client: Client| client.ids("order").take(10).await.unwrap();
+        let take_more = async |client: &Client| {
+            for _ in 0..10 {
+                client.ids("order").take(1).await.unwrap();
+            }
+        };
+        assert_eq!(with_lost_response(&cluster, take, take_more).await, 101..111);
+    });
+}
+
 /// The retry must not recount the deleted keys at the old revision, which would exceed the request's CPU budget.
 #[test]
 fn retried_range_delete_returns_the_number_of_deleted_keys() {

@@ -6,7 +6,7 @@ use sequor_broker::core::{
     SnapshotReport,
     applied_state::snapshot::{Snapshot, SnapshotInstallStep, SnapshotReceiver, acknowledged_log_end},
 };
-use sequor_client::protocol::{BrokerId, ListMembersRequest, Response};
+use sequor_client::protocol::{BrokerId, ListMembersRequest, Offset, Response, TrimRequest};
 use sequor_state::entry_effects::FEATURE_LEVEL;
 use sequor_wal::{BrokerIdentity, Disk, LogSettings, read_gap_entries, snapshot_install};
 
@@ -124,10 +124,9 @@ fn snapshot_may_start_after_the_entry_that_the_leader_last_saw_acknowledged() {
     let mut cluster = ManualCluster::with_leader();
     cluster.partitioned_broker = Some(RECEIVER.0);
     let producer = cluster.open_producer("a");
+    cluster.call(TrimRequest { before: Offset(0), reclaim_now: true }.into());
     write_checkpoint(&mut cluster, 1);
-    let mut snapshot = Snapshot::load_newest(&cluster.disks[0]).unwrap().unwrap();
-    // The snapshot of a trimmed log omits the entries that its checkpoint does not need.
-    snapshot.prev_entry = snapshot.decode_state().unwrap().last_entry();
+    let snapshot = Snapshot::load_newest(&cluster.disks[0]).unwrap().unwrap();
     let (disk, identity) = copy_receiver_disk(&mut cluster);
     let step = snapshot.replace_log(&disk, &identity, settings()).unwrap();
     assert!(matches!(step, SnapshotInstallStep::Done), "the checkpoint needs no entries");

@@ -1,19 +1,20 @@
 //! Staged transactions in the log: readers, retries, limits, relocation, retention and corruption.
 
-use sequor_broker::core::{HaltReason, Subscription, applied_state::restore::RestorePoint};
+use sequor_broker::core::{HaltReason, Subscription, WindowLimits, applied_state::restore::RestorePoint};
 use sequor_client::{
     Record, Transaction,
     protocol::{
-        AppendRequest, ConsumerGroupState, Epoch, LogPinHolder, Offset, Op, ProducerId, RecordFilter,
-        Rejection, Request, Response, RetireRequest, Revision, Sequence, StageRequest, StageTarget,
-        StagedAction, TopicRetention, TransactionError, TransactionOwner,
+        AppendRequest, ConsumerGroupState, Epoch, HashPartition, LogPinHolder, Offset, Op, ProducerId,
+        RecordFilter, Rejection, Request, Response, RetireRequest, Revision, Sequence, StageRequest,
+        StageTarget, StagedAction, TopicRetention, TransactionError, TransactionOwner,
         batch::{Batch, BatchBuilder},
         limits::{STAGED_COMMIT_BYTES_MAX, STAGED_RUNS_MAX, TRANSACTION_TIMEOUT_MS_MAX},
-        stored::StoredValue as _,
+        stored::{StoredValue as _, kinds},
     },
 };
 use sequor_state::{
     cluster::initial_state::{ClusterWideSettings, InitialClusterConfig},
+    cpu_cost::CostMeter,
     entry_effects::FEATURE_LEVEL,
 };
 use sequor_wal::Disk as _;
@@ -289,8 +290,8 @@ fn open_transaction_is_relocated_and_does_not_suspend_retention() {
 }
 
 #[test]
-fn old_transaction_does_not_double_the_retention_after_its_commit() {
-    let mut cluster = ManualCluster::with_leader();
+fn commit_in_the_window_does_not_keep_the_segments_of_its_old_batches() {
+    let mut cluster = ManualCluster::with_window(WindowLimits { bytes: Some(0), ..WindowLimits::DEFAULT });
     let mut writer = Writer::open(&mut cluster, "w");
     let noise = cluster.open_producer("noise");
     writer.stage(&mut cluster, &[record("t", "0")]);
@@ -439,4 +440,28 @@ fn group_that_a_commit_creates_needs_the_producer_of_its_records() {
     let delete = RetireRequest { producer: writer.producer, epoch: Epoch(1), delete: true };
     let in_use = Rejection::ProducerInUse { group: "g".into(), producer: "w".into(), offset: Offset(1) };
     assert_eq!(cluster.call(delete.into()), Response::Rejected(in_use));
+}
+
+#[test]
+fn work_of_a_commit_does_not_grow_with_the_product_of_its_topics_and_the_groups() {
+    const TOPICS: u64 = 600;
+    let mut cluster = ManualCluster::with_leader();
+    cluster.commit_ops((0..200).map(|number| {
+        let partition = Some(HashPartition { number, of: 200.try_into().unwrap() });
+        let filter = RecordFilter { partition, ..RecordFilter::default() };
+        let group = ConsumerGroupState { name: format!("g/{number}"), filter, ..Default::default() };
+        Op::put(group.storage_key(), group.encode())
+    }));
+    let mut writer = Writer::open(&mut cluster, "w");
+    for number in 0..TOPICS {
+        let keyless = record(&format!("t{number}"), "x");
+        writer.stage(&mut cluster, &[keyless.clone().with_key("k"), keyless]);
+    }
+
+    let meter = CostMeter::start();
+    writer.commit(&mut cluster);
+    let units_per_broker = meter.units_used() / 3;
+    assert!(units_per_broker < 65_536, "{units_per_broker}");
+    let lags: Vec<_> = cluster.core(1).state().group_lags(&kinds::GROUP_OFFSET.all_keys(), 0).collect();
+    assert_eq!(lags.iter().filter(|lag| !lag.is_exact && lag.records == 2 * TOPICS).count(), 200);
 }

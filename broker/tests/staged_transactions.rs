@@ -197,7 +197,7 @@ fn commit_is_rejected_if_a_topic_was_recreated_or_the_log_was_fenced() {
         transaction.append(Record::new("old").with_topic("orders")).await.unwrap();
         transaction.flush().await.unwrap();
         assert!(other.topics().delete("orders").await.unwrap());
-        other.topics().create("orders", TopicRetention::Log).await.unwrap();
+        other.topics().create("orders", TopicRetention::Inherited).await.unwrap();
         assert_eq!(rejection(transaction.commit().await.unwrap_err()), TransactionError::TopicDeleted.into());
 
         let transaction = stage(&producer, &["before the fence"]).await;

@@ -3,7 +3,8 @@
 use std::num::NonZeroU32;
 
 use sequor_client::{
-    CallError, Client, Offset, Record, RecordFilter, Tail, TailError, TopicRetention, UnprocessedPolicy,
+    CallError, Client, Offset, Record, RecordFilter, ShorteningPolicy, Tail, TailError, TopicRetention,
+    UnprocessedPolicy,
     core::SubscriptionFailure,
     protocol::{Rejection, TopicError},
 };
@@ -45,8 +46,8 @@ fn partitions_are_created_altered_and_deleted_only_with_their_topic() {
     simulate(1, 3, async |cluster| {
         let client = cluster.client().await.unwrap();
         let topics = client.topics();
-        topics.create_partitioned("t", TopicRetention::Log, THREE).await.unwrap();
-        topics.set_retention("t", TopicRetention::FOREVER).await.unwrap();
+        topics.create_partitioned("t", TopicRetention::Inherited, THREE).await.unwrap();
+        topics.set_retention("t", TopicRetention::FOREVER, ShorteningPolicy::Reject).await.unwrap();
         topics.grow("t", THREE.saturating_add(1)).await.unwrap();
         let all = topics.partitions("t").await.unwrap();
         assert!(
@@ -58,7 +59,7 @@ fn partitions_are_created_altered_and_deleted_only_with_their_topic() {
         for refused in [
             topics.delete("t#0").await.err(),
             topics.delete("t#1").await.err(),
-            topics.create("t#4", TopicRetention::Log).await.err(),
+            topics.create("t#4", TopicRetention::Inherited).await.err(),
         ] {
             assert!(
                 matches!(
@@ -134,7 +135,8 @@ fn prefix_reader_skips_removed_records_only_if_it_starts_at_the_earliest() {
                 async |from: u64| read_until(&mut client.tail_topic("a/*", from).await.unwrap(), 6).await;
             assert_eq!(read_until(&mut tail_from_start(&client, "a/*").await, 6).await, Ok(vec![0, 3, 5]));
             assert_eq!(read_from(2).await, Err(TopicError::Trimmed));
-            assert_eq!(read_from(3).await, Ok(vec![3, 5]));
+            assert_eq!(read_from(4).await, Err(TopicError::Trimmed), "the deleted topic");
+            assert_eq!(read_from(5).await, Ok(vec![5]));
         }
     });
 }
@@ -145,6 +147,7 @@ fn topic_that_was_emptied_long_ago_does_not_fail_a_prefix_reader_that_resumes() 
         let client = cluster.client().await.unwrap();
         client.topics().create("a/kept", TopicRetention::FOREVER).await.unwrap();
         append_to(&client, ["a/emptied", "a/kept", "a/kept"]).await;
+        client.topics().trim("a/emptied", Offset(1), UnprocessedPolicy::Reject).await.unwrap();
         client.cluster().trim_log(Offset(3)).await.unwrap();
         assert_eq!(read_until(&mut client.tail_topic("a/*", 1).await.unwrap(), 3).await, Ok(vec![1, 2]));
     });

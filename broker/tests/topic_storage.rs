@@ -163,7 +163,7 @@ fn full_table_rejects_only_new_topics() {
         Response::Rejected(full.clone())
     );
     assert!(matches!(cluster.call(append_to("a", producer, 0, 1)), Response::Append(_)));
-    for request in [append_to("b", producer, 1, 1), create_topic_request("b", TopicRetention::Log)] {
+    for request in [append_to("b", producer, 1, 1), create_topic_request("b", TopicRetention::Inherited)] {
         assert_eq!(cluster.call(request), Response::Rejected(full.clone()));
     }
     assert!(matches!(cluster.call(append_to("a", producer, 1, 1)), Response::Append(_)));

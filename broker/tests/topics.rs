@@ -102,8 +102,8 @@ fn readers_of_a_topic_or_a_producer_start_at_any_offset_of_a_long_chain() {
         }
         client.cluster().trim_log(Offset(301)).await.unwrap();
         let by_producer = RecordFilter { producer: Some("writer".into()), ..RecordFilter::default() };
-        assert!(read_all(&client, by_producer).await.iter().map(|record| record.offset.0).eq(301..1400));
-        assert!(offsets(&client, "a").await.into_iter().eq((151..700).map(|offset| (offset, 2 * offset))));
+        assert!(read_all(&client, by_producer).await.iter().map(|record| record.offset.0).eq(0..1400));
+        assert!(offsets(&client, "a").await.into_iter().eq((0..700).map(|offset| (offset, 2 * offset))));
     });
 }
 
@@ -151,25 +151,28 @@ fn reader_of_a_deleted_topic_fails_instead_of_reading_its_successor() {
 }
 
 #[test]
-fn trim_of_the_log_takes_only_the_topics_that_have_its_retention() {
+fn trim_of_the_log_takes_no_record_of_a_topic() {
     simulate(1, 3, async |cluster| {
         let client = cluster.client().await.unwrap();
         client.topics().create("audit", TopicRetention::FOREVER).await.unwrap();
         append_to(&client, ["audit", "noise", "noise", "noise", "audit"]).await;
         assert_eq!(client.cluster().trim_log(Offset(3)).await.unwrap(), Offset(3));
         assert_eq!(offsets(&client, "audit").await, [(0, 0), (1, 4)]);
+        assert_eq!(offsets(&client, "noise").await, [(0, 1), (1, 2), (2, 3)]);
+
+        client.topics().trim("noise", Offset(2), UnprocessedPolicy::Reject).await.unwrap();
         assert_eq!(offsets(&client, "noise").await, [(2, 3)]);
         let error = client.tail_topic("noise", Offset(1)).await.unwrap().recv().await.unwrap_err();
         assert_eq!(error.trimmed_before(), Some(Offset(2)));
 
         client.topics().trim("audit", Offset(2), UnprocessedPolicy::Reject).await.unwrap();
         assert_eq!(offsets(&client, "audit").await, []);
-        assert_eq!(read_all(&client, RecordFilter::default()).await.len(), 2, "the log keeps its window");
+        assert_eq!(client.end().await.unwrap().first, Offset(3));
     });
 }
 
 #[test]
-fn topic_keeps_less_than_the_log_by_size_and_by_age_even_on_an_idle_cluster() {
+fn topic_removes_records_by_size_and_by_age_even_on_an_idle_cluster() {
     simulate(1, 3, async |cluster| {
         let client = cluster.client().await.unwrap();
         let day = Duration::from_secs(86_400);
@@ -194,7 +197,7 @@ fn topic_keeps_less_than_the_log_by_size_and_by_age_even_on_an_idle_cluster() {
         assert_eq!(offsets(&client, "young").await.len(), 51);
         sleep(day * 3 / 4).await;
         assert_eq!(offsets(&client, "young").await, [(50, 100)]);
-        assert_eq!(client.end().await.unwrap().first, Offset(0));
+        assert_eq!(client.end().await.unwrap().first.0, 2 * small.first.0);
     });
 }
 
@@ -215,11 +218,7 @@ fn group_counts_its_lag_in_its_topic_and_protects_the_topic() {
         member.dead_letter(bad.offset, "invalid").await.unwrap();
         assert_eq!(client.dead_letters().list("billing", Offset(0)).await.unwrap()[0].record, bad);
 
-        assert!(matches!(client.cluster().trim_log(Offset(8)).await, Err(ConsumerError::Unprocessed(_))));
-        assert_eq!(
-            client.cluster().trim_log_with(Offset(8), UnprocessedPolicy::Keep).await.unwrap().first,
-            Offset(5)
-        );
+        client.cluster().trim_log(Offset(8)).await.expect("the topic keeps its records");
         let trim = client.topics().trim("orders", Offset(3), UnprocessedPolicy::Reject).await;
         assert!(matches!(trim, Err(ConsumerError::Unprocessed(_))), "{trim:?}");
         let delete = client.topics().delete("orders").await;
@@ -228,7 +227,7 @@ fn group_counts_its_lag_in_its_topic_and_protects_the_topic() {
         let other = client.consumer("billing").topic("noise").change_filter().join().await;
         assert!(matches!(other, Err(ConsumerError::FilterMismatch(_))), "{other:?}");
 
-        client.cluster().trim_log_with(Offset(8), UnprocessedPolicy::Delete).await.unwrap();
+        client.topics().trim("orders", Offset(3), UnprocessedPolicy::Delete).await.unwrap();
         let late = client.consumer("billing").topic("orders").join().await;
         assert!(matches!(late, Err(ConsumerError::Trimmed { records: 1, .. })), "{late:?}");
     });

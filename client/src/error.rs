@@ -280,7 +280,17 @@ pub enum TailError {
 }
 
 impl TailError {
-    /// Returns the first offset of the log, if the tail ended because its next record was trimmed.
+    /// Returns whether the tail ended because records that it may not have read were removed.
+    #[must_use]
+    pub fn is_trimmed(&self) -> bool {
+        let Self::Failed(SubscriptionFailure::Rejected(Rejection::Topic { reason, .. })) = self else {
+            return self.trimmed_before().is_some();
+        };
+        *reason == crate::protocol::TopicError::Trimmed
+    }
+
+    /// Returns the first offset of the topic or the log, if the tail ended because it was before that offset. A reader
+    /// of several topics can also miss later records: see [`TailError::is_trimmed`].
     #[must_use]
     pub fn trimmed_before(&self) -> Option<Offset> {
         match self {

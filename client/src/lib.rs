@@ -112,14 +112,15 @@ pub use sequor_transport::address::Address;
 #[doc(inline)]
 pub use self::protocol::{
     Acks, AclRule, AuditEntry, BatchMetadata, BrokerId, ClusterId, Compare, CompareOp, CompressionCodec,
-    ConsumerGroupState, Epoch, FailedCompare, FeatureLevelError, FenceScope, FenceStatus, GroupLag,
-    HashPartition, Instance, IntoBytes, InvalidRequestPart, KeyChange, KeyPage, KeyRange, KeyValue, LeaseId,
-    LimitedResourceKind, LogBounds, Member, MembershipError, NamePattern, Offset, OffsetSpan, Op, OpResult,
-    ParseAclRuleError, ProcessedRecordCounts, ProducerId, ProducerInfo, ProducerPage, ProtocolFeature,
-    QuotaKind, RangeQuery, RangeResult, ReadConsistency, RecordFilter, Rejection, Revision,
-    SegmentResourceKind, Sequence, SequenceOutcome, StagedAction, Timeline, Token, TopicAccess, TopicErasure,
-    TopicError, TopicId, TopicInfo, TopicRetention, TransactionError, TransactionId, TransactionInfo,
-    TransactionOwner, TransactionResult, WatchQuery,
+    ConsumerGroupState, DeletionEstimate, Epoch, FailedCompare, FeatureLevelError, FenceScope, FenceStatus,
+    GroupLag, HashPartition, Instance, IntoBytes, InvalidRequestPart, KeyChange, KeyPage, KeyRange, KeyValue,
+    LeaseId, LimitedResourceKind, LogBounds, Member, MembershipError, NamePattern, Offset, OffsetSpan, Op,
+    OpResult, ParseAclRuleError, ProcessedRecordCounts, ProducerId, ProducerInfo, ProducerPage,
+    ProtocolFeature, QuotaKind, RangeQuery, RangeResult, ReadConsistency, RecordFilter, Rejection, RemovalId,
+    RetentionPreview, RetentionRule, RetentionScope, Revision, SegmentResourceKind, Sequence,
+    SequenceOutcome, StagedAction, Timeline, Token, TopicAccess, TopicErasure, TopicError, TopicId,
+    TopicInfo, TopicRetention, TransactionError, TransactionId, TransactionInfo, TransactionOwner,
+    TransactionResult, WatchQuery,
     batch::{BatchPushError, Header, Record, RecordRef},
 };
 #[cfg(feature = "driver")]
@@ -176,6 +177,7 @@ pub use self::{
         producer_builder::ProducerBuilder,
         producer_terms::ProducerTerms,
         resume_verifier::{BatchMismatch, ResumeVerifier},
+        retention::ShorteningPolicy,
         tail::Tail,
         tail_batch::TailBatch,
         tail_record::{RecordTopic, TailRecord},

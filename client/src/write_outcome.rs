@@ -134,6 +134,7 @@ impl ConsumerError {
             | Self::Reconfigured
             | Self::NameTaken(_)
             | Self::Trimmed { .. }
+            | Self::DeadLetterIsOnlyCopy(_)
             | Self::TooManyPartitions
             | Self::AlreadyCommitted(_)
             | Self::NotDelivered(_)
@@ -204,6 +205,7 @@ impl IdSequenceError {
             | Self::Paused { .. }
             | Self::SkipExceedsMax { .. }
             | Self::CorruptCounter { .. } => WriteOutcome::NotDone,
+            Self::ConfirmationUnknown => WriteOutcome::Unknown,
             Self::Call(error) => error.outcome(),
             Self::Kv(error) => error.outcome(),
         }

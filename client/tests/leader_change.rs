@@ -69,6 +69,7 @@ impl Harness {
             revision: Revision(0),
             timeline: TIMELINE,
             topic_id: None,
+            last_removal: Default::default(),
         };
         self.core.handle_response(self.now, broker, id, Response::GetEnd(end));
 

@@ -50,21 +50,34 @@ groups:
           summary: The broker {{ $labels.instance }} cannot write a checkpoint.
           description: It cannot delete old log segments until it can. `sequor check` shows the reason.
 
+      - alert: SequorNoSpaceForAppends
+        expr: sequor_disk_pressure >= 2
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: The broker {{ $labels.instance }} has no disk space for appends.
+          description: Enlarge the volume, or retain less data. `sequor check` lists the largest topics.
+
+      # Garbage may fill most of a healthy volume, so these two rules ignore the free space.
       - alert: SequorDiskNearlyFull
-        expr: sequor_disk_free_bytes / sequor_disk_size_bytes < 0.1
+        expr: (sequor_log_live_limit_bytes - sequor_log_live_bytes) / sequor_disk_size_bytes < 0.1
         for: 10m
         labels: { severity: warning }
         annotations:
-          summary: The disk of {{ $labels.instance }} has {{ $value | humanizePercentage }} free.
-          description: A broker whose disk is full cannot accept writes.
+          summary: Only {{ $value | humanizePercentage }} of the disk of {{ $labels.instance }} is left for more data.
+          description: Enlarge the volume, or retain less data. `sequor check` lists the largest topics.
 
+      # Daily peaks are compared, because a retention removes records in steps.
       - alert: SequorDiskFullSoon
-        expr: predict_linear(sequor_disk_free_bytes[6h], 4 * 86400) < 0
+        expr: >-
+          max_over_time(sequor_log_live_bytes[1d])
+          + 4 * (max_over_time(sequor_log_live_bytes[1d]) - max_over_time(sequor_log_live_bytes[1d] offset 1d))
+          > sequor_log_live_limit_bytes
         for: 1h
         labels: { severity: warning }
         annotations:
-          summary: The disk of {{ $labels.instance }} will be full within four days.
-          description: The estimate is based on the last six hours. Free disk space or enlarge the disk.
+          summary: The retained data will fill the disk of {{ $labels.instance }} within four days.
+          description: The estimate is based on the last two days. Enlarge the volume, or retain less data.
 
       - alert: SequorFileDescriptorsNearLimit
         expr: process_open_fds{job="sequor"} / process_max_fds{job="sequor"} > 0.8

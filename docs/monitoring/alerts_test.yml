@@ -31,6 +31,25 @@ tests:
               summary: The broker b is unreachable.
               description: Restart it before another broker fails. Its log shows why it exited.
 
+  - name: garbage fills one disk, and retained data another
+    interval: 1m
+    input_series:
+      - { series: 'sequor_disk_size_bytes{instance="a"}', values: "1000x12" }
+      - { series: 'sequor_disk_free_bytes{instance="a"}', values: "50x12" }
+      - { series: 'sequor_log_live_limit_bytes{instance="a"}', values: "750x12" }
+      - { series: 'sequor_log_live_bytes{instance="a"}', values: "600x12" }
+      - { series: 'sequor_disk_size_bytes{instance="b"}', values: "1000x12" }
+      - { series: 'sequor_log_live_limit_bytes{instance="b"}', values: "750x12" }
+      - { series: 'sequor_log_live_bytes{instance="b"}', values: "700x12" }
+    alert_rule_test:
+      - eval_time: 11m
+        alertname: SequorDiskNearlyFull
+        exp_alerts:
+          - exp_labels: { severity: warning, instance: b }
+            exp_annotations:
+              summary: Only 5% of the disk of b is left for more data.
+              description: Enlarge the volume, or retain less data. `sequor check` lists the largest topics.
+
   - name: a schedule fails, and two workers both report it
     interval: 1m
     input_series:

@@ -14,10 +14,7 @@ x-service: &service
 
 x-broker: &broker
   <<: *service
-  command:
-    - serve
-    - --config=/etc/sequor/broker.toml
-    - --retention=${SEQUOR_RETENTION:?set it in .env to forever, an age such as 30d, a size such as 20GB, or 30d,20GB}
+  command: [serve, --config=/etc/sequor/broker.toml]
   environment:
     SEQUOR_DATA: /var/lib/sequor
     SEQUOR_TLS_CERT: /etc/sequor/broker.pem

@@ -27,17 +27,19 @@ lose_data() {
     rm -r "prod/broker-$2"
 }
 
-SEQUOR_USER=1:1 fails_with SEQUOR_RETENTION docker compose config
+fails_with SEQUOR_USER docker compose config
 follow containers 'Start the cluster'
+sequor retention list | grep 'default *30days'
 wait_for curl --fail --cacert gateway/tls.pem https://localhost:4437/readyz
 follow containers 'Connect a Kafka client'
 
 section "an upgrade stops at the first broker that is not ready"
 start_writer
-SEQUOR_RETENTION=900TB fails_with 'broker 1 is not ready' bash -c "$(commands containers Upgrade | sed s/1min/10s/)"
+sed -i 's/^    SEQUOR_HTTP: .*/&\n    SEQUOR_MTU: "1"/' compose.yaml
+fails_with 'broker 1 is not ready' bash -c "$(commands containers Upgrade | sed s/1min/10s/)"
 add_order 2
+sed -i '/SEQUOR_MTU/s/1/1400/' compose.yaml
 docker compose up --detach broker-1
-sed -i s/30d,20GB/forever/ .env
 follow containers Upgrade
 
 lose_data 2 2

@@ -42,16 +42,14 @@ diff <(readable_keys db1 sequor) <(echo broker-1.key)
 diff <(readable_keys db1 sequor-gateway) <(printf '%s\n' gateway.key tls.key)
 diff <(readable_keys db3 sequor-backup) <(echo backup.key)
 
-section "an upgrade stops at a broker without a retention, or with one that exceeds its volume"
+section "an upgrade stops at a broker whose own settings have a retention"
 start_writer
-ssh root@db2 rm /etc/sequor/broker.env
+ssh root@db2 'echo SEQUOR_RETENTION=20MB > /etc/sequor/broker.env'
 fails_with 'sequor@2.service is not ready' bash -c "$(commands install Upgrade)"
 test "$(upgraded_machines)" = 2
-ssh root@db2 'echo SEQUOR_RETENTION=900TB > /etc/sequor/broker.env'
 fails_with 'sequor@2.service is not ready' ssh root@db2 dpkg --configure sequor
-for message in 'choose forever' 'needs a volume'; do
-    wait_for ssh root@db2 "journalctl --unit sequor@2 | grep '$message'"
-done
+wait_for ssh root@db2 "journalctl --unit sequor@2 | grep 'the cluster stores the retention'"
+sequor retention list | grep 'default *30days'
 scp broker.env root@db2:/etc/sequor
 ssh root@db2 dpkg --configure sequor
 follow install Upgrade

@@ -70,6 +70,7 @@ hunt() {
         Draft*) profile=(--profile limits) ;;
         Narrow*) profile=(--profile narrow) ;;
         Staged* | CommittedBatches* | *Transaction[A-Zs]*) profile=(--profile transactions) ;;
+        RelocationIgnoresBudget | ScanDeliversRemoved) profile=(--profile space) ;;
         Vote* | Loss*) profile=(--profile loss) ;;
     esac
     SEQUOR_BUG=$1 nice -n 19 "$built/sequor-lab" simulate --no-shrink --seeds "$seeds" --start "$2" \

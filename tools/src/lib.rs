@@ -57,7 +57,7 @@ use command_line::{
 };
 use local_cluster::{bench, dev, quickstart};
 use locks::{fence, lease, lock, reboot_lock};
-use records::{append, producer, tail, topic, transaction, trim};
+use records::{append, producer, retention, tail, topic, transaction, trim};
 use sequor_broker::io::{CONNECTION_LOG_TARGETS, STATE_LOG_TARGETS, process::signals::set_exit_hook};
 use sequor_cli_common::{
     exit_codes::{CliError, CliExitCode},
@@ -103,6 +103,7 @@ fn run(cli: Cli) -> Result<(), CliError> {
         Command::RebootLock(args) => block_on(reboot_lock::run(args, &global)),
         Command::Elect(args) => block_on(lock::run_elect_command(args, &global)),
         Command::Lease(args) => block_on(lease::run(args, &global)),
+        Command::Retention(args) => block_on(retention::run(args, &global)),
         Command::Topic(args) => block_on(topic::run(args, &global)),
         Command::Transaction(args) => block_on(transaction::run(args, &global)),
         Command::Trim(args) => block_on(trim::run(args, &global)),

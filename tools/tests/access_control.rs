@@ -209,7 +209,13 @@ fn client_with_topic_rules_reads_and_consumes_only_its_topic() {
         assert_eq!(cluster.run_with_input(&["append", "--topic", topic], b"1\n").0, 0);
     }
 
-    for (source, code) in [(&["--topic", "orders/eu"][..], 0), (&["--topic", "salaries"], 6), (&[], 6)] {
+    for (source, code) in [
+        (&["--topic", "orders/eu"][..], 0),
+        (&["--topic", "salaries"], 6),
+        (&["--topic", "orders/*"], 0),
+        (&["--topic", "o*"], 6),
+        (&[], 6),
+    ] {
         assert_eq!(exit_code_as(&cluster, "shop", &[&["tail"], source].concat()), code, "{source:?}");
         let consume = [&["consumer", "run", "billing", "--until-end"], source, &ACK].concat();
         assert_eq!(exit_code_as(&cluster, "shop", &consume), code, "{source:?}");

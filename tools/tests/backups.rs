@@ -222,7 +222,7 @@ fn restore_until_stops_before_the_given_offset() {
         let restore_output = run(&["restore"], &[&file, &dir], &["--until", until, "--brokers", "1"]);
         assert!(restore_output.status.success(), "{restore_output:?}");
         let message = text(&restore_output.stdout);
-        assert!(message.starts_with(records), "{restore_output:?}");
+        assert!(message.trim_start_matches("up to ").starts_with(records), "{restore_output:?}");
         assert_eq!(message.contains("from offset 700 to 749 are also omitted"), is_cut, "{restore_output:?}");
     }
 

@@ -310,7 +310,7 @@ fn port_in_use_is_reported() {
 const FULL_DISK: &str = r#"
 set -u
 exec 3<&0
-mount -t tmpfs -o size=30m none made/broker-1 && cp -r kept/. made/broker-1 || exit 77
+mount -t tmpfs -o size=33m none made/broker-1 && cp -r kept/. made/broker-1 || exit 77
 serve() { exec "$SEQUOR" serve --die-with-stdin --config made/broker-1.toml --set segment_bytes=8388608 <&3; }
 remote() { "$SEQUOR" --context made/context.toml "$@"; }
 serve 2> first.log & broker=$!

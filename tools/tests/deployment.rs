@@ -14,20 +14,26 @@ fn file_names(dir: &Path) -> BTreeSet<String> {
 }
 
 #[test]
-fn unusable_retention_is_rejected_before_the_broker_bootstraps() {
+fn retention_in_the_configuration_of_a_broker_is_rejected_before_it_bootstraps() {
     let cluster = Cluster::create("127.0.0.1");
-    for (retention, keep_hours, expected) in [
-        ("", "", "choose forever"),
-        ("6m", "", "whole hours"),
-        ("30d,900PB", "", "needs a volume of at least"),
-        ("forever", "24", "would delete records"),
+    let valid = fs::read_to_string(cluster.path("made/broker-1.toml")).unwrap();
+    let config = cluster.path("made/stale.toml");
+    for (line, variable, expected) in [
+        ("keep_bytes = 20000000", None, "`keep_bytes` in "),
+        ("keep_hours = 24", None, "`keep_hours` in "),
+        ("", Some(("SEQUOR_KEEP_BYTES", "20000000")), "SEQUOR_KEEP_BYTES in the environment"),
+        ("", Some(("SEQUOR_RETENTION", "20MB")), "SEQUOR_RETENTION in the environment"),
     ] {
-        let mut serve = cluster.command(&["serve", "--retention", retention]);
-        serve.env("SEQUOR_CONFIG", cluster.path("made/broker-1.toml"));
-        serve.env("SEQUOR_BOOTSTRAP_DIR", cluster.path("made/broker-1"));
-        serve.env("SEQUOR_DATA", cluster.path("data")).env("SEQUOR_KEEP_HOURS", keep_hours);
+        fs::write(&config, format!("{line}\n{valid}")).unwrap();
+        let mut serve = cluster.command(&["serve"]);
+        serve.env("SEQUOR_CONFIG", &config).envs(variable);
+        serve
+            .env("SEQUOR_BOOTSTRAP_DIR", cluster.path("made/broker-1"))
+            .env("SEQUOR_DATA", cluster.path("data"));
         let output = serve.output().unwrap();
-        assert!(exit_code_of(&output) == 2 && stderr_of(&output).contains(expected), "{output:?}");
+        let has_advice =
+            [expected, "`sequor retention set`"].iter().all(|text| stderr_of(&output).contains(text));
+        assert!(exit_code_of(&output) == 2 && has_advice, "{output:?}");
         assert!(!cluster.path("data").exists());
     }
 }

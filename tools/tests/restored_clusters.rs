@@ -157,6 +157,22 @@ fn tasks_that_ran_after_the_backup_are_checked_or_resolved_instead_of_repeated()
 }
 
 #[test]
+fn restore_keeps_the_retention_rules_of_its_point() {
+    let mut cluster = Cluster::start();
+    ok(&cluster, "retention set 30d --default --yes");
+    ok(&cluster, "retention set forever --topic 'account/*'");
+    let rules = ok(&cluster, "retention list");
+    append(&cluster, "account/1", "kept\n");
+    append(&cluster, "other", "mistake\n");
+    ok(&cluster, "retention set 1ms --topic 'account/*' --yes");
+    ok(&cluster, "backup backup");
+
+    restore(&mut cluster, "--until 1");
+    assert_eq!(ok(&cluster, "retention list"), rules);
+    assert_eq!(ok(&cluster, "tail --topic account/1 --from 0 -o raw"), "kept");
+}
+
+#[test]
 fn point_in_time_restore_undoes_removals_but_keeps_later_ids_and_tasks() {
     let mut cluster = Cluster::start();
     ok(&cluster, "topic create audit --retention forever");

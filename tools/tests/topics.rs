@@ -129,8 +129,7 @@ fn describe_top_and_check_report_a_trimmed_topic() {
     assert!(findings.contains("the topic orders was trimmed before"), "{findings}");
 
     let described = run_ok(&cluster, "topic describe orders", "");
-    assert!(described.contains("never:") && described.contains("`sequor trim --before 5`"), "{described}");
-    run_ok(&cluster, "trim --before 5 --yes --no-wait", "");
+    assert!(described.contains("in new backups for up to about 3"), "{described}");
     let described: Value =
         serde_json::from_str(&run_ok(&cluster, "topic describe orders -o json", "")).unwrap();
     assert_eq!(
@@ -140,7 +139,9 @@ fn describe_top_and_check_report_a_trimmed_topic() {
 
     run_ok(&cluster, "topic create audit --retention forever", "");
     run_ok(&cluster, "append --topic audit", &format!("{}\n", "x".repeat(10_000)).repeat(500));
-    assert!(run_ok(&cluster, "topic describe orders", "").contains("The topic audit keeps"));
+    assert!(run_ok(&cluster, "topic describe orders", "").contains("MiB in the topic audit"));
+    run_ok(&cluster, "topic trim audit --before 500", "");
+    assert!(!run_ok(&cluster, "topic describe orders", "").contains("audit"));
 }
 
 #[test]

@@ -7,9 +7,9 @@ import contextlib, math, mmap, random, re, shutil
 from pathlib import Path
 from subprocess import PIPE
 
-from cluster import BROKER_PORTS, KEEP_BYTES, MIB, Process, in_background, sequor
-from harness import paused, require, wait_for
-from workload import RECORD_BYTES, TRANSACTION_RECORDS, describe_topic, value, verify_topic
+from cluster import BROKER_PORTS, MIB, WINDOW_BYTES, Process, in_background, sequor
+from harness import paused, processes, require, wait_for
+from workload import RECORD_BYTES, TRANSACTION_RECORDS, describe_topic, value, verify_accounts, verify_topic
 
 CYCLE_WINDOWS = 10
 # A broker deletes the segments that a transfer has held at its next checkpoint. There are 16 in a window.
@@ -17,6 +17,8 @@ RECLAIM_WINDOWS = 1 / 4
 # The connections that a fault has ended keep their sockets and buffers for about three seconds.
 DRAIN_WINDOWS = 1 / 2
 QUIET_WINDOWS_MIN = 1 / 8
+PARTITIONS_PER_CYCLE = 3
+PARTITION_WINDOWS = 1 / 16
 
 
 @contextlib.contextmanager
@@ -72,7 +74,8 @@ class Faults:
         self.comparison = None
 
     def run(self, windows):
-        cycle = {1: self.kill_leader, 2: self.back_up, 4: self.replace, 6: self.corrupt_log, 7: self.outlast_retention}
+        cycle = {1: self.kill_leader, 2: self.back_up, 3: self.partition_leader, 4: self.replace,
+                 6: self.corrupt_log, 7: self.outlast_retention}
         for window in range(windows):
             self.workload.wait_until(window)
             if fault := cycle.get(window % CYCLE_WINDOWS):
@@ -103,11 +106,30 @@ class Faults:
         self.cluster.wait_until_caught_up()
         sequor("member transfer 1")
 
+    def partition_leader(self, victim):
+        """Repeatedly cuts the leader off from its peers. It still gets writes, which it must truncate afterwards."""
+        ports = f"{BROKER_PORTS[0]}-{BROKER_PORTS[-1]}"
+        rules = f"""table ip partition {{ chain input {{
+            type filter hook input priority 0
+            udp sport {victim.port} udp dport {ports} drop
+            udp sport {ports} udp dport {victim.port} drop
+        }}; }}
+        """
+        for _ in range(PARTITIONS_PER_CYCLE):
+            sequor(f"member transfer {victim.id}")
+            processes.run(["nft", "-f", "-"], input=rules)
+            wait_for("the leader to step down", lambda: not victim.metrics()["is_leader"])
+            self.workload.wait_until(self.workload.windows + PARTITION_WINDOWS)
+            processes.run(["nft", "delete table ip partition"])
+            self.cluster.wait_until_caught_up()
+        sequor("member transfer 1")
+
     def back_up(self, victim):
         """Takes a backup through a pipe whose reader stalls. Then a follower is killed, which may be the source."""
         self.wait_for_comparison()
         ends = {topic: describe_topic(topic)["end_offset"] for topic in RECORD_BYTES}
         last_id = self.workload.last_id
+        accounts_end = self.workload.accounts_end
         self._allow_hold()
         with open("backup", "wb") as file:
             with Process("backup", "sequor backup -", may_exit=True, stdout=PIPE) as backup:
@@ -117,7 +139,7 @@ class Faults:
                 victim.start()
                 shutil.copyfileobj(backup.stdout, file, MIB)
                 backup.require_success()
-        self.comparison = in_background(restore_and_compare, ends, last_id)
+        self.comparison = in_background(restore_and_compare, ends, accounts_end, last_id)
 
     def wait_for_comparison(self):
         if self.comparison:
@@ -168,12 +190,15 @@ class Faults:
     def outlast_retention(self, victim):
         """Keeps a broker down until the others have deleted the end of its log, so that it needs a snapshot."""
         victim.broker.stop()
-        self.workload.wait_until(self.workload.windows + 1.75)
+        others = [machine for machine in self.cluster.machines if machine is not victim]
+        newest_segments = [max(machine.data.glob("segment-*[0-9]")) for machine in others]
+        while any(map(Path.exists, newest_segments)):
+            self.workload.wait_until(self.workload.windows + 1 / 16)
         self._allow_hold()
         victim.start()
 
 
-def restore_and_compare(ends, last_id):
+def restore_and_compare(ends, accounts_end, last_id):
     """Verifies that the backup has what was acknowledged before it: the topics up to `ends`, a key, and the ids."""
     sequor("restore backup restored --brokers 1 --listen 127.0.0.1:7500")
     broker = Process("restored-broker", "sequor serve --config restored/broker-1.toml")
@@ -186,8 +211,10 @@ def restore_and_compare(ends, last_id):
     for topic, count in TRANSACTION_RECORDS.items():
         require(offsets[topic].stop % count == 0, f"the backup has a part of a transaction in {topic}")
     require(offsets["audit"].start == 0, "the backup lacks the first records of audit")
-    # `keep_bytes` also counts the other topics and the unused ends of the segments.
-    require(len(offsets["bulk"]) * RECORD_BYTES["bulk"] >= 0.85 * KEEP_BYTES, f"the backup has only {offsets['bulk']}")
+    require(verify_accounts(flags) >= accounts_end, "the backup lacks records of the accounts")
+    # The retention also counts the headers of the batches.
+    bulk_bytes = len(offsets["bulk"]) * RECORD_BYTES["bulk"]
+    require(0.99 <= bulk_bytes / WINDOW_BYTES <= 1.125, f"the backup has {offsets['bulk']} of bulk")
     sequor(f"recovery resume-ids --skip 0 {flags}")
     require(int(sequor(f"ids allocate serial {flags}")) > last_id, f"the backup lacks id {last_id}")
     broker.stop()

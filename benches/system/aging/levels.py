@@ -2,9 +2,9 @@
 import collections, contextlib, json, os, re, statistics, subprocess, time
 from pathlib import Path
 
-from cluster import KEEP_BYTES, MIB, in_background, sequor
+from cluster import DISK_BYTES, MIB, WINDOW_BYTES, in_background, sequor
 from harness import require
-from workload import RECORD_BYTES
+from workload import RETENTION_BYTES
 
 DISK = "used space (MiB)"
 MEMORY = "anonymous memory (MiB)"
@@ -15,28 +15,30 @@ GROWTH_MAX = 0.10
 COMPARISON_WINDOWS_MIN = 30
 
 # The default size of a segment.
-SEGMENT_BYTES = KEEP_BYTES // 16
+SEGMENT_BYTES = DISK_BYTES // 128
 # The default retention of the key history.
 HISTORY_S = 3600
 REVISION_INTERVAL_S = 5
-# The disk space that one promised byte may occupy, according to docs/storage.md.
+# The disk space that one live byte may occupy, according to docs/storage.md.
 SPACE_AMPLIFICATION = 3
-# What promised data may cost: a batch of `audit` in addition to its record, and one revision of the key history.
-BATCH_OVERHEAD_BYTES = 160
+# What one revision of the key history may take in the log.
 REVISION_BYTES = 256
 # A revision is also in the checkpoint that is being written and read back. Without any faults, 6,000 consumer commits
 # raised the memory of the brokers by 0.6 to 0.9 KiB each.
 REVISION_MEMORY_BYTES = 1024
+# The history of counters is limited to 4 MiB of memory.
+ALLOCATION_MEMORY_BYTES = 64
+RETAINED_ALLOCATIONS_MAX = 4 * MIB // ALLOCATION_MEMORY_BYTES
 
 # `promised` is the part of `level` that is due to the data that is promised to stay.
 Sample = collections.namedtuple("Sample", "windows level promised is_in_transfer")
 
 
-def disk_bound(promised_bytes, staged_bytes, checkpoint_bytes, is_held):
+def disk_bound(live_bytes, staged_bytes, checkpoint_bytes, is_held):
     """Returns the bytes that the formula in docs/storage.md allows. Transfers can double the log."""
-    bound = 1.25 * KEEP_BYTES + 8 * SEGMENT_BYTES + 16 * checkpoint_bytes
-    bound += SPACE_AMPLIFICATION * (promised_bytes + staged_bytes)
-    bound += KEEP_BYTES / 5 + SEGMENT_BYTES + 12 * staged_bytes
+    bound = 1.25 * WINDOW_BYTES + 8 * SEGMENT_BYTES + 16 * checkpoint_bytes
+    bound += SPACE_AMPLIFICATION * (live_bytes + staged_bytes)
+    bound += WINDOW_BYTES / 5 + SEGMENT_BYTES + 12 * staged_bytes
     return 2 * bound if is_held else bound
 
 
@@ -81,21 +83,25 @@ class Levels:
             time.sleep(interval_s)
 
     def _read_revision(self):
-        self.revisions.append(json.loads(sequor("kv get constant -o json"))["current_revision"])
+        # The busy sequence has its own allowance.
+        revision = json.loads(sequor("kv get constant -o json"))["current_revision"]
+        self.revisions.append(revision - self.workload.busy_ids)
 
     def _sample(self):
         windows = self.workload.windows
         is_in_transfer = any(windows <= end for _, end in self.faults.transfers[-1:])
         retained_revisions = self.revisions[-1] - self.revisions[0]
-        history_bytes = retained_revisions * REVISION_BYTES
-        promised_bytes = history_bytes + self.workload.steps * (RECORD_BYTES["audit"] + BATCH_OVERHEAD_BYTES)
+        retained_allocations = min(self.workload.busy_ids, RETAINED_ALLOCATIONS_MAX)
+        history_bytes = (retained_revisions + retained_allocations) * REVISION_BYTES
+        promised_bytes = history_bytes + self.workload.lasting_bytes
+        live_bytes = promised_bytes + sum(RETENTION_BYTES.values())
         promised = {
             DISK: SPACE_AMPLIFICATION * promised_bytes / MIB,
-            MEMORY: retained_revisions * REVISION_MEMORY_BYTES / MIB,
+            MEMORY: (retained_revisions * REVISION_MEMORY_BYTES + retained_allocations * ALLOCATION_MEMORY_BYTES) / MIB,
         }
         checkpoint = max(map(checkpoint_bytes, self.cluster.machines))
         staged_bytes = self.transactions.staged_bytes_peak
-        bound_mib = disk_bound(promised_bytes, staged_bytes, checkpoint, is_held=windows < self.faults.held_until) / MIB
+        bound_mib = disk_bound(live_bytes, staged_bytes, checkpoint, is_held=windows < self.faults.held_until) / MIB
         self.bounds.append(Sample(windows, bound_mib, 0, is_in_transfer))
         for machine in self.cluster.machines:
             used_mib = machine.used_bytes() / MIB
@@ -128,7 +134,7 @@ class Levels:
         now = self.workload.windows
         script = [
             f"set terminal pngcairo size 1400,1100 font ',10'; set output '{path}'",
-            "set multiplot layout 4,1 title 'Levels by retention window. Faults and their transfers are grey.'",
+            "set multiplot layout 4,1 title 'Levels by window. Faults and their transfers are grey.'",
             f"set xrange [0:{max(now, 1)}]; set yrange [0:*]; set offsets 0, 0, graph 0.05, 0",
             "set grid ytics; set lmargin 10; set rmargin 20; set key rmargin",
         ]

@@ -3,25 +3,23 @@
 
     benches/system/aging/run.py [--windows 100] PROGRAMS
 
-PROGRAMS is the directory with `sequor` (feature `gateway`). In one retention window, clients append `keep_bytes`,
-which is 256 MiB. docs/testing.md describes the workload, the faults and the checks.
+PROGRAMS is the directory with `sequor` (feature `gateway`). In one window, clients append 256 MiB.
+docs/testing.md describes the workload, the faults and the checks.
 
-Requires kcat, gnuplot, iproute2, 3 GiB of memory for the file systems, and root or user namespaces to mount them.
+Requires kcat, gnuplot, iproute2, nftables, 3 GiB of memory for the file systems, and root or user namespaces.
 Exit code: 0 if the test passed, 1 if it failed, and 77 if it was skipped because it may not mount.
 """
-import argparse, os, re, shutil, signal, subprocess, sys, tempfile, time, traceback
+import argparse, os, shutil, signal, sys, tempfile, time, traceback
 from pathlib import Path
 
-from cluster import LOGS, MIB, Cluster, in_background, outcomes
-from harness import TIMEOUT_S, Failure, argument_parser, require
+from cluster import MIB, WINDOW_BYTES, Cluster, in_background, outcomes, prepare_namespaces, require_no_full_disk
+from harness import Failure, argument_parser, require
 from harness.namespaces import rerun_in_namespaces
 from faults import CYCLE_WINDOWS, Faults
 from levels import COMPARISON_WINDOWS_MIN, Levels
+from reclaiming import BACKPRESSURE, ReclaimMeter
 from transactions import Transactions
 from workload import Workload
-
-# Each broker logs at startup that "the log can grow until its disk is full".
-FULL_DISK = re.compile("(?<!until )its disk is full|the log cannot grow|No space left")
 
 
 def parse_arguments():
@@ -37,38 +35,31 @@ def parse_arguments():
     arguments = parser.parse_args()
     if arguments.windows < CYCLE_WINDOWS or arguments.rate < 1:
         parser.error(f"--windows must be at least {CYCLE_WINDOWS}, so that each fault occurs, and --rate at least 1")
-    for program in arguments.programs / "sequor", "kcat", "gnuplot", "ip":
+    for program in arguments.programs / "sequor", "kcat", "gnuplot", "ip", "nft":
         if not shutil.which(program):
             parser.error(f"{program} is missing: build or install it")
     return arguments
 
 
 def age(windows, workload, transactions, faults, levels):
+    meter = ReclaimMeter(faults.cluster.machines[0])
     faults.run(windows)
     workload.finish()
     transactions.finish()
     faults.wait_for_comparison()
-    # Clients retry a write that is rejected for space, so only the logs show it.
-    for log in LOGS.glob("*.log"):
-        require(not FULL_DISK.search(log.read_text()), f"{log.name} reports a full disk")
+    require_no_full_disk()
+    require(meter.pressure_peak < BACKPRESSURE, "broker 1 had no space for appends")
+    meter.check_ratio(1, workload.lasting_bytes)
     levels.check(int(workload.windows))
     outcomes.put(None)
 
 
 def run_in_namespaces(arguments):
-    os.environ["PATH"] = f"{arguments.programs}:{os.environ['PATH']}"
-    os.environ["SEQUOR_LOG_FORMAT"] = "text"
-    os.environ["SEQUOR_REQUEST_TIMEOUT"] = str(TIMEOUT_S)
     out = arguments.out.resolve()
-    (out / "aging-logs").mkdir(parents=True, exist_ok=True)
-    for old_log in out.glob("aging-logs/*.log"):
-        old_log.unlink()
-    subprocess.run(["ip", "link", "set", "lo", "up"], check=True)
-    os.chdir(arguments.scratch)
-    LOGS.symlink_to(out / "aging-logs")
+    prepare_namespaces(arguments.programs, arguments.scratch, out / "aging-logs")
 
     started = time.monotonic()
-    cluster = Cluster()
+    cluster = Cluster(window_bytes=WINDOW_BYTES)
     workload = Workload(arguments.rate * MIB)
     transactions = Transactions(workload)
     faults = Faults(cluster, workload)

@@ -8,11 +8,11 @@ from subprocess import PIPE
 
 from cluster import Process, in_background, sequor
 from harness import TIMEOUT_S, require, wait_for
-from workload import TRANSACTION_RECORDS, describe_topic, length_prefixed, verify_records
+from workload import RETENTION_BYTES, TRANSACTION_RECORDS, describe_topic, length_prefixed, verify_records
 
 NEVER_COMMITTED = 10**14
 SHORT_INTERVAL_WINDOWS = 1 / 3
-# Retention passes the first batches of a long transaction, so the leader must relocate them.
+# The window passes the first batches of a long transaction, so the leader must relocate them.
 LONG_WINDOWS = 2.5
 ABANDONED_MAX_S = 120
 
@@ -33,7 +33,7 @@ class Transactions:
         self.exit_times = {}
         self.first_abandoned_id = None
         for topic in TRANSACTION_RECORDS:
-            sequor(f"topic create {topic}")
+            sequor(f"topic create {topic} --retention {RETENTION_BYTES[topic]}B")
             in_background(self._read, topic)
         self.writers = [in_background(self._write_short), in_background(self._write_long)]
 

@@ -3,17 +3,18 @@
 
     benches/system/chaos/retention.py [--gigabytes 5] PROGRAMS          the directory with `sequor`
 
-Three brokers keep 200 MB of log and one second of key history. In each round, one producer appends 100 MB to the topic
-`noise`, and another appends its share of 10 MB to the topic `audit`. The leader is killed with SIGKILL in every fifth
-round, while both write. In the end, `audit` must have each record once and in order, and no data directory may ever
-have exceeded 600 MB.
+Three brokers have a window of 200 MB, and one second of key history. In each round, one producer appends 100 MB to the
+topic `noise`, which retains as much, and another appends its share of 10 MB to the topic `audit`. The leader is killed
+with SIGKILL in every fifth round, while both write. In the end, `audit` must have each record once and in order, and no
+data directory may ever have exceeded 600 MB.
 """
 import contextlib
 
 from harness import Cluster, argument_parser, require, scratch_directory
 from harness.processes import repeating
 
-KEEP_BYTES, DISK_BYTES_MAX = 200_000_000, 600_000_000
+SETTINGS = {"window_bytes": 200_000_000, "segment_bytes": 12 << 20}
+DISK_BYTES_MAX = 600_000_000
 ROUND_BYTES, AUDIT_BYTES, RECORD_BYTES = 100_000_000, 10_000_000, 1000
 ROUNDS_PER_KILL = 5
 
@@ -61,9 +62,10 @@ def main():
     parser.add_argument("programs")
     args = parser.parse_args()
     with (scratch_directory("chaos-retention") as scratch,
-          WatchedCluster(scratch, args.programs, keep_bytes=KEEP_BYTES, request_timeout="2min") as cluster):
+          WatchedCluster(scratch, args.programs, request_timeout="2min", **SETTINGS) as cluster):
         with repeating(cluster.measure_disks, 0.05):
             cluster.sequor("topic", "create", "audit", "--retention", "forever")
+            cluster.sequor("topic", "create", "noise", "--retention", "100MB")
             cluster.sequor("kv", "retain", "1s")
             lines = run_rounds(cluster, scratch, round(args.gigabytes * 1e9 / ROUND_BYTES))
             require(cluster.sequor("tail", "--topic", "audit", "--from", "start") == "".join(lines), "audit differs")

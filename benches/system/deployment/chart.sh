@@ -30,11 +30,8 @@ mv sequor-*.tgz "$chart"
 follow kubernetes 'Create the certificates' 'Choose the values'
 helm lint --strict "$chart" --values values.yaml
 render() { helm template "$chart" --values values.yaml "$@"; }
-fails_with 'set retention' render --set retention=
-fails_with 'broker.volumeSize is 23Gi, but the retention 30d,20GB needs at least 24Gi' \
-    render --set broker.volumeSize=23Gi
-render --set broker.volumeSize=24Gi > /dev/null
-fails_with 'backup.volumeSize is 200Gi' render --set backup.keep=30
+fails_with 'sequor retention set' render --set retention=30d
+fails_with 'set broker.volumeSize' render --set broker.volumeSize=
 fails_with 'at most 44 characters' render --name-template '{{ repeat 45 "a" }}'
 fails_with 'image.tag in quotes' render --set-json image.tag=20261231
 sed -i 's/^backup: {/& every: 5s,/' values.yaml
@@ -42,6 +39,7 @@ sed -i 's/^backup: {/& every: 5s,/' values.yaml
 # The port-forward.
 in_cluster socat TCP-LISTEN:7400,fork,reuseaddr,nodelay TCP:sequor-1.sequor:7400,nodelay 2> /dev/null &
 follow kubernetes 'Install the chart' 'Grant access' 'Connect a Kafka client'
+sequor retention list | grep 'default *30days'
 
 section "an upgrade stops at the first broker that is not ready"
 start_writer
@@ -57,15 +55,15 @@ section "no upgrade starts while a broker is down"
 lose_volume 2
 wait_for grep 'no data directory' /run/containers/sequor-2.broker.log
 before=$(uids pod/sequor-{1,2,3})
-fails_with pre-upgrade upgrade --set retention=forever,preUpgradeWait=3s
+fails_with pre-upgrade upgrade --set broker.env.SEQUOR_MTU=1400,preUpgradeWait=3s
 grep 'broker 2 is not ready' /run/containers/sequor-pre-upgrade-*.log
 test "$(uids pod/sequor-{1,2,3})" = "$before"
 
 follow kubernetes 'Replace a lost volume'
 require_brokers 1 3 4
-sed -i s/30d,20GB/forever/ values.yaml
+sed -i 's/^broker: {/& env: { SEQUOR_MTU: 1400 },/' values.yaml
 follow kubernetes Upgrade
-for n in 1 2 3; do grep -q retention=forever "/proc/$(cat /run/containers/sequor-$n.broker.pid)/cmdline"; done
+for n in 1 2 3; do grep -q SEQUOR_MTU=1400 "/proc/$(cat /run/containers/sequor-$n.broker.pid)/environ"; done
 stop_writer
 sequor member transfer 1
 add_order 3

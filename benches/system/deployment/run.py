@@ -23,7 +23,7 @@ TRIAL_TIMEOUT_S = 900
 
 def create_workstation(sequor):
     os.umask(0o022)
-    # The brokers compare the size with their retention. Only the files take memory.
+    # The brokers plan with the size of their volume. Only the files take memory.
     containers.shell("mount -t tmpfs -o mode=755,size=100G run /run; mkdir /run/bin /run/workstation")
     containers.set_up(sequor)
     for script in HERE.glob("substitutes/*.*"):

@@ -234,7 +234,7 @@ def full_cluster(cluster, client, rng):
             client.append(10, LARGE_RECORD_BYTES, timeout_s=3)
             return False
         except CommandFailure as error:
-            return "disk is full" in str(error)
+            return "disk is full" in str(error) or "disk of a broker is full" in str(error)
 
     wait_for("an append to be rejected for a full disk", is_append_rejected, 0, RECOVERY_TIMEOUT_S)
     client.check_records()

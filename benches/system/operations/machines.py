@@ -65,7 +65,7 @@ def wait_until_healthy():
 
 def start_cluster():
     shell("""sequor certs init prod --listen db1:7400,db2:7400,db3:7400
-        echo SEQUOR_RETENTION=forever > broker.env
+        touch broker.env
         for n in 1 2 3; do
             scp -r broker.env prod/broker-$n* prod/ca-*.pem root@db$n:/etc/sequor
             ssh root@db$n systemctl enable --now --no-block sequor@$n

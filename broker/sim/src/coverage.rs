@@ -24,6 +24,7 @@ const fn required_coverage_states(profile: FaultProfile) -> &'static [&'static s
         FaultProfile::Narrow => NARROW,
         FaultProfile::Congested => CONGESTED,
         FaultProfile::Transactions => TRANSACTIONS,
+        FaultProfile::Space => SPACE,
     }
 }
 
@@ -98,6 +99,21 @@ const TRANSACTIONS: &[&str] = &[
     "restored with an open transaction",
     "wrote RelocateRecords",
     "wrote SplitExtent",
+];
+
+const SPACE: &[&str] = &[
+    "disk full",
+    "rejected: no space until reclaimed",
+    "rejected: full of retained data",
+    "relocation split an extent",
+    "relocation split an extent at placed records",
+    "relocation merged extents",
+    "relocated records read from the log",
+    "relocated records read by topic",
+    "relocated records read by prefix",
+    "relocated records read by producer",
+    "relocated records read by key",
+    "wrote AdvanceWindow",
 ];
 
 const MEMBERS: &[&str] = &[
@@ -251,6 +267,11 @@ const SWARM: &[&str] = &[
     "wrote RelocateRecords",
     "wrote SplitExtent",
     "wrote TrimTopic",
+    "wrote AdvanceWindow",
+    "wrote SetRetentionRule",
+    "reader skipped removed records",
+    "strict reader failed for a removal",
+    "reader failed for a removal after its start",
     "leader delivered relocated records",
     "follower delivered relocated records",
     "duplicate append to a topic",
@@ -323,6 +344,8 @@ impl StateCoverageCounters {
             Rejection::Retired => "rejected: retired",
             Rejection::SessionExpired => "rejected: session expired",
             Rejection::ResourceExhausted { .. } => "rejected: resource exhausted",
+            Rejection::DiskFull { is_temporary: true } => "rejected: no space until reclaimed",
+            Rejection::DiskFull { is_temporary: false } => "rejected: full of retained data",
             Rejection::Transaction { reason: TransactionError::OwnerChanged } => "rejected: owner changed",
             Rejection::Transaction { reason: TransactionError::ProducerFenced } => {
                 "rejected: staged by a fenced producer"

@@ -15,8 +15,9 @@ use rand_chacha::{
     ChaCha8Rng,
     rand_core::{Rng, SeedableRng},
 };
-use sequor_broker::core::{RaftTiming, RetentionPolicy, time::MonotonicTime};
-use sequor_protocol::{BrokerStatus, ClusterId, Member, Offset, RequestId, frame::Frame};
+use sequor_broker::core::{RaftTiming, time::MonotonicTime};
+use sequor_protocol::{BrokerStatus, ClusterId, Member, RequestId, TopicRetention, frame::Frame};
+use sequor_state::cluster::initial_state::ClusterWideSettings;
 
 pub(crate) use super::network::{NetworkConditions, connection::ResponseSink, uplink::UplinkCapacity};
 use super::{
@@ -30,7 +31,7 @@ use super::{
         Endpoint,
         connection::{ClientEnd, MessageToBroker},
     },
-    world::{SimEvent, SimWorld, initial_config},
+    world::{SimEvent, SimWorld, initial_config_with_settings},
 };
 
 /// Segments large enough for the largest entry. Timers as in `testing`: a heartbeat every 50 ms, and an
@@ -45,10 +46,6 @@ const MACHINE_CONFIG: MachineConfig = MachineConfig {
 /// window could add enough ticks to trigger an election. A round of heartbeats, such as the one that confirms a lease
 /// renewal, ends the cooldown early.
 const SKIP_COOLDOWN_US: u64 = 3 * MACHINE_CONFIG.tick_us;
-/// Number of times per retention period that brokers with time-based retention wake up.
-const WAKEUPS_PER_RETENTION: u64 = 100;
-/// Interval at which a leader trims the log for retention, in microseconds.
-const TRIM_INTERVAL_US: u64 = 1_000_000;
 /// Factor by which a delayed message takes longer.
 const DELAY_SPIKE_FACTOR: u64 = 10;
 
@@ -67,7 +64,7 @@ pub(crate) enum StopMode {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct EmbeddedSettings {
     pub(crate) broker_count: u64,
-    pub(crate) retention: RetentionPolicy,
+    pub(crate) retention: TopicRetention,
     /// The initial conditions of the network.
     pub(crate) network: NetworkConditions,
     /// Whether the brokers have the default timers of `sequor serve` instead of those of `testing`.
@@ -78,14 +75,11 @@ pub(crate) struct EmbeddedSettings {
 #[derive(Debug)]
 pub(crate) struct EmbeddedCluster {
     world: SimWorld,
+    cluster_settings: ClusterWideSettings,
     /// The latest time at which the current fast-forward ends, or `None` if no idle period is being skipped.
     fast_forward_until: Option<MonotonicTime>,
     /// The cooldown after the last fast-forward.
     fast_forward_cooldown: Range<MonotonicTime>,
-    /// Maximum idle time that is skipped at once, in microseconds.
-    fast_forward_us_max: u64,
-    /// The highest log start offset of any broker so far. An increase shows that a broker has trimmed.
-    log_start_offset: Offset,
 }
 
 impl EmbeddedCluster {
@@ -93,8 +87,8 @@ impl EmbeddedCluster {
     pub(crate) fn new(seed: u64, settings: EmbeddedSettings) -> Self {
         let EmbeddedSettings { broker_count, retention, network, has_production_timers } = settings;
         let config = if has_production_timers { MachineConfig::LARGE } else { MACHINE_CONFIG };
-        let genesis = initial_config(broker_count);
-        let config = MachineConfig { retention, ..config };
+        let cluster_settings = ClusterWideSettings { default_retention: retention, ..Default::default() };
+        let genesis = initial_config_with_settings(broker_count, cluster_settings);
         let machines =
             (1..=broker_count).map(|id| SimMachine::new(id, &genesis, config, SimClock::exact())).collect();
         let mut world = SimWorld::without_clients(machines, ChaCha8Rng::seed_from_u64(seed));
@@ -104,14 +98,11 @@ impl EmbeddedCluster {
             world.schedule_at(MonotonicTime(0), SimEvent::Start { broker });
         }
 
-        let skip_us_max =
-            retention.age_ms.map_or(u64::MAX, |age_ms| age_ms.saturating_mul(1000) / WAKEUPS_PER_RETENTION);
         Self {
             world,
+            cluster_settings,
             fast_forward_until: None,
             fast_forward_cooldown: MonotonicTime(0)..MonotonicTime(SKIP_COOLDOWN_US),
-            fast_forward_us_max: skip_us_max.max(TRIM_INTERVAL_US),
-            log_start_offset: Offset(0),
         }
     }
 
@@ -135,16 +126,6 @@ impl EmbeddedCluster {
             || self.world.has_exchanged_heartbeats_since(self.fast_forward_cooldown.start))
             && let Some(skip_us) = self.world.remaining_idle_us()
         {
-            // After a trim, skip only one trim interval, because the next segment may have expired too.
-            let first = self
-                .world
-                .machines
-                .iter()
-                .filter_map(|machine| Some(machine.core.as_ref()?.first_offset()))
-                .max();
-            let has_trimmed = first > Some(self.log_start_offset);
-            self.log_start_offset = self.log_start_offset.max(first.unwrap_or_default());
-            let skip_us = skip_us.min(if has_trimmed { TRIM_INTERVAL_US } else { self.fast_forward_us_max });
             self.fast_forward_until = Some(now + skip_us);
             return now + skip_us;
         }
@@ -179,7 +160,7 @@ impl EmbeddedCluster {
 
     /// Returns the members of the cluster.
     pub(crate) fn members(&self) -> Vec<Member> {
-        let genesis = initial_config(self.world.machines.len() as u64);
+        let genesis = initial_config_with_settings(self.world.machines.len() as u64, self.cluster_settings);
         let members = genesis.members().iter();
         members.map(|member| Member { id: member.id, address: member.address.clone() }).collect()
     }

@@ -25,7 +25,8 @@ use sequor_wal::EntryId;
 use super::{
     brokers::{
         clock::SimClock,
-        machine::{ELECTION_TIMEOUT_US, MachineConfig, SimMachine, TIMELINE},
+        machine::{ELECTION_TIMEOUT_US, SimMachine, TIMELINE},
+        storage_limits::random_machine_configs,
     },
     checks::{
         disk_usage,
@@ -60,6 +61,8 @@ const TRANSACTIONS_FAULT_PHASE_END: MonotonicTime = MonotonicTime::from_ms(6_000
 const STAGING_PAUSE_US: u64 = 2_000_000;
 /// The same in [`FaultProfile::Transactions`].
 const SHORT_STAGING_PAUSE_US: u64 = 60_000;
+/// The same in [`FaultProfile::Space`].
+const SPACE_STAGING_PAUSE_US: u64 = 200_000;
 /// Interval between two checks of the brokers' disks during the fault phase, in microseconds.
 const DISK_CHECK_INTERVAL_US: u64 = 10_000_000;
 /// Number of entries between two checkpoints in [`FaultProfile::Limits`], whose states are large.
@@ -84,6 +87,8 @@ const PEER_QUEUE_MAX: usize = 32;
 const CHAIN_BYTES_MAX: u32 = 4 << 10;
 /// The sizes from which [`FaultProfile::Transactions`] chooses instead. The first limits a transaction to 8 KiB.
 const TRANSACTIONS_CHAIN_BYTES: [u32; 4] = [8, 1 << 10, CHAIN_BYTES_MAX, CHAIN_BYTES_MAX];
+/// The size in [`FaultProfile::Space`]. Such an extent exceeds what a relocation may copy on a full volume.
+const SPACE_CHAIN_BYTES: u32 = 20 << 10;
 /// Maximum number of events in a run: more than a hundred times the average.
 const EVENTS_MAX: u64 = 50_000_000;
 /// Time after the last fault within which the cluster must be quiescent, in microseconds.
@@ -276,7 +281,7 @@ impl SimWorld {
         let mut random = ChaCha8Rng::seed_from_u64(seed);
         let brokers = match (profile, random_in_range(&mut random, (1, 100))) {
             (FaultProfile::Quiet | FaultProfile::Narrow, _) | (_, 31..) => 3,
-            (FaultProfile::Transactions, 6..) => 3,
+            (FaultProfile::Transactions | FaultProfile::Space, 6..) => 3,
             (_, 6..=30) => 5,
             (FaultProfile::Loss | FaultProfile::Congested, _) => 3,
             _ => 1,
@@ -284,22 +289,17 @@ impl SimWorld {
 
         let batch_chain_bytes_max = match profile {
             FaultProfile::Transactions => *pick(&mut random, &TRANSACTIONS_CHAIN_BYTES),
+            FaultProfile::Space => SPACE_CHAIN_BYTES,
             _ => CHAIN_BYTES_MAX,
         };
         let settings = ClusterWideSettings { batch_chain_bytes_max, ..ClusterWideSettings::default() };
         let initial = initial_config_with_settings(brokers, settings);
         let new_brokers = if profile == FaultProfile::Members { NEW_BROKERS } else { 0 };
         let has_import = matches!(profile, FaultProfile::Narrow | FaultProfile::Congested);
-        let config = if has_import || matches!(profile, FaultProfile::Busy | FaultProfile::Limits) {
-            MachineConfig::LARGE
-        } else if profile == FaultProfile::Transactions {
-            MachineConfig { segment_bytes: 32 << 10, ..MachineConfig::SMALL }
-        } else {
-            MachineConfig::SMALL
-        };
-        let mut machine =
-            |id| SimMachine::new(id, &initial, config, SimClock::with_random_drift(&mut random));
-        let mut machines: Vec<SimMachine> = (1..=brokers + new_brokers).map(&mut machine).collect();
+        let configs = random_machine_configs(&mut random, profile, brokers + new_brokers);
+        let machine =
+            |(id, config)| SimMachine::new(id, &initial, config, SimClock::with_random_drift(&mut random));
+        let mut machines: Vec<SimMachine> = (1..).zip(configs).map(machine).collect();
         machines.iter_mut().for_each(|machine| machine.is_waiting_to_join = machine.id > brokers);
 
         // Disable checkpoints in these runs. The expectations of `FaultProfile::Loss` assume an untrimmed log. A
@@ -343,15 +343,17 @@ impl SimWorld {
             clients.truncate(2);
         }
         for client in &mut clients {
+            client.trims_log = profile != FaultProfile::Space || seed.is_multiple_of(4);
             match profile {
                 FaultProfile::Transactions => client.enable_staging(SHORT_STAGING_PAUSE_US),
+                FaultProfile::Space => client.enable_staging(SPACE_STAGING_PAUSE_US),
                 FaultProfile::Swarm | FaultProfile::Members => client.enable_staging(STAGING_PAUSE_US),
                 _ => {}
             }
         }
 
         let targets = brokers + new_brokers;
-        let fault_phase_end = if has_import || profile == FaultProfile::Limits {
+        let fault_phase_end = if has_import || matches!(profile, FaultProfile::Limits | FaultProfile::Space) {
             SHORT_FAULT_PHASE_END
         } else if profile == FaultProfile::Transactions {
             TRANSACTIONS_FAULT_PHASE_END
@@ -664,8 +666,14 @@ impl SimWorld {
 
         let Some(leader) = quiet.iter().find(|core| core.is_leader()) else { return Ok(()) };
         for core in quiet.iter().filter(|core| core.applied_index() == leader.applied_index()) {
-            let placed = self.recorder.topic_checker.first_placed_entry_index(core.first_offset());
-            disk_usage::check_space_amplification(core, self.invariant_checker.entry_payloads(), placed)?;
+            let placed =
+                self.recorder.topic_checker.first_placed_entry_index(core.state().window_start().offset);
+            disk_usage::check_space_amplification(
+                core,
+                self.invariant_checker.entry_payloads(),
+                placed,
+                leader.window_bytes_max(),
+            )?;
         }
 
         if self.now < self.fault_phase_end {
@@ -882,7 +890,10 @@ pub(super) fn initial_config(brokers: u64) -> InitialClusterConfig {
     initial_config_with_settings(brokers, ClusterWideSettings::default())
 }
 
-fn initial_config_with_settings(brokers: u64, settings: ClusterWideSettings) -> InitialClusterConfig {
+pub(crate) fn initial_config_with_settings(
+    brokers: u64,
+    settings: ClusterWideSettings,
+) -> InitialClusterConfig {
     let members = (1..=brokers).map(|id| Member {
         id: BrokerId(id),
         address: format!("broker-{id}:7400"),

@@ -29,8 +29,8 @@ const ENV_PREFIX: &str = "SEQUOR_";
 const FILE_BYTES_MAX: u64 = 1 << 20;
 /// Default size of a segment, in bytes.
 pub(crate) const SEGMENT_BYTES: u64 = 64 << 20;
-/// By default, `keep_bytes` spans at least this many segments, because the log is deleted in whole segments.
-const SEGMENTS_PER_WINDOW_MIN: u64 = 16;
+/// By default, a volume holds at least this many segments, so that the preallocated ones take a small part of it.
+const SEGMENTS_PER_VOLUME_MIN: u64 = 128;
 /// Minimum size of a segment, in bytes: two blocks of the maximum size.
 const SEGMENT_BYTES_MIN: u64 = 8 << 20;
 /// Maximum size of a segment that the log can address, in bytes.
@@ -65,9 +65,14 @@ const CHECKPOINT_BYTES_MIN: u64 = 64 << 10;
 const SCRUB_MINUTES_MAX: u64 = 525_600;
 
 /// Returns the size of a segment for a configuration that sets none: a whole number of MiB.
-pub(crate) fn default_segment_bytes(keep_bytes: Option<u64>) -> u64 {
-    let of_window = keep_bytes.unwrap_or(u64::MAX) / SEGMENTS_PER_WINDOW_MIN;
-    (of_window >> 20 << 20).clamp(SEGMENT_BYTES_MIN, SEGMENT_BYTES)
+pub(crate) fn default_segment_bytes(volume_bytes: u64) -> u64 {
+    ((volume_bytes / SEGMENTS_PER_VOLUME_MIN) >> 20 << 20).clamp(SEGMENT_BYTES_MIN, SEGMENT_BYTES)
+}
+
+/// Returns the size in bytes of the file system that has or will have `dir`, or the maximum if it is unknown.
+fn volume_bytes(dir: &Path) -> u64 {
+    let existing = dir.ancestors().find(|path| path.exists()).unwrap_or(Path::new("."));
+    rustix::fs::statvfs(existing).map_or(u64::MAX, |volume| volume.f_blocks.saturating_mul(volume.f_frsize))
 }
 
 /// The complete, validated configuration of one broker.
@@ -94,7 +99,7 @@ pub struct Config {
     /// The longest time in milliseconds for which the leader gathers requests before it handles them, from 0 to 10. It
     /// waits only while at least 64 clients send thousands of writes per second, and never longer than a tick.
     pub commit_delay_ms: u64,
-    /// Size of one log segment, in bytes. The default is 1/16 of `keep_bytes`, at least 8 MiB and at most 64 MiB.
+    /// Size of one log segment, in bytes. The default is 1/128 of the volume, at least 8 MiB and at most 64 MiB.
     pub segment_bytes: u64,
     /// Largest UDP payload that path MTU discovery may probe, in bytes.
     pub mtu: u16,
@@ -106,10 +111,10 @@ pub struct Config {
     pub checkpoint_entries: u64,
     /// Once a checkpoint has this many bytes, the broker accepts only writes that make the state smaller.
     pub checkpoint_bytes_max: u64,
-    /// Size-based retention: keeps at least this many bytes of the newest log, and trims older records.
-    pub keep_bytes: Option<u64>,
-    /// Time-based retention: trims records that are older than this many hours.
-    pub keep_hours: Option<u64>,
+    /// Maximum size in bytes of the [window](crate::core::WindowLimits). The default is a quarter of the volume.
+    pub window_bytes: Option<u64>,
+    /// Maximum age in hours of the window. The default is 25.
+    pub window_hours: Option<u64>,
     /// TCP address of the HTTP server for metrics and health checks. `None` disables the server.
     pub http: Option<SocketAddr>,
     /// Interval between two scrubs of the whole log, in minutes.
@@ -157,10 +162,10 @@ pub struct PartialConfig {
     pub checkpoint_entries: Option<u64>,
     /// See [`Config::checkpoint_bytes_max`].
     pub checkpoint_bytes_max: Option<u64>,
-    /// See [`Config::keep_bytes`].
-    pub keep_bytes: Option<u64>,
-    /// See [`Config::keep_hours`].
-    pub keep_hours: Option<u64>,
+    /// See [`Config::window_bytes`].
+    pub window_bytes: Option<u64>,
+    /// See [`Config::window_hours`].
+    pub window_hours: Option<u64>,
     /// See [`Config::http`].
     pub http: Option<SocketAddr>,
     /// See [`Config::scrub_minutes`].
@@ -201,11 +206,14 @@ pub const KEYS: [&str; 20] = [
     "connections_max",
     "checkpoint_entries",
     "checkpoint_bytes_max",
-    "keep_bytes",
-    "keep_hours",
+    "window_bytes",
+    "window_hours",
     "http",
     "scrub_minutes",
 ];
+
+/// Keys that an operator may expect to delete records. A broker rejects them, because it would keep those records.
+const RETENTION_KEYS: [&str; 3] = ["keep_bytes", "keep_hours", "retention"];
 
 /// An error from loading or validating a broker's configuration.
 #[derive(Debug, Error)]
@@ -245,6 +253,15 @@ pub enum ConfigError {
         value: String,
         /// The reason why the value is invalid.
         reason: String,
+    },
+    /// The configuration file or the environment sets a retention, which is replicated state.
+    #[error(
+        "{setting} is not a setting of a broker, because the cluster stores the retention. Remove it, and start the \
+         broker. `sequor retention list` then shows the retention, and `sequor retention set` changes it"
+    )]
+    LocalRetention {
+        /// The key or the variable, and where it is set.
+        setting: String,
     },
     /// A key without a default is not set anywhere.
     #[error("`{key}` is not set: give it in the configuration file, or as {}", env_var_name(.key))]
@@ -286,8 +303,8 @@ impl Config {
     /// range or inconsistent with another.
     pub fn from_partial(layer: PartialConfig) -> Result<Self, ConfigError> {
         let missing = |key| ConfigError::Missing { key };
+        let data = layer.data.ok_or(missing("data"))?;
         let config = Self {
-            data: layer.data.ok_or(missing("data"))?,
             listen: layer.listen.ok_or(missing("listen"))?,
             tls: TlsFiles {
                 ca_peers: layer.tls.ca_peers.ok_or(missing("tls.ca_peers"))?,
@@ -299,16 +316,17 @@ impl Config {
             heartbeat_ms: layer.heartbeat_ms.unwrap_or(30),
             election_ms: layer.election_ms.unwrap_or(150),
             commit_delay_ms: layer.commit_delay_ms.unwrap_or(3),
-            segment_bytes: layer.segment_bytes.unwrap_or_else(|| default_segment_bytes(layer.keep_bytes)),
+            segment_bytes: layer.segment_bytes.unwrap_or_else(|| default_segment_bytes(volume_bytes(&data))),
             mtu: layer.mtu.unwrap_or(6500),
             congestion_control: layer.congestion_control.unwrap_or_default(),
             connections_max: layer.connections_max.unwrap_or(CONNECTIONS_DEFAULT),
             checkpoint_entries: layer.checkpoint_entries.unwrap_or(100_000),
             checkpoint_bytes_max: layer.checkpoint_bytes_max.unwrap_or(CHECKPOINT_BYTES_MAX),
-            keep_bytes: layer.keep_bytes,
-            keep_hours: layer.keep_hours,
+            window_bytes: layer.window_bytes,
+            window_hours: layer.window_hours,
             http: layer.http,
             scrub_minutes: layer.scrub_minutes.unwrap_or(1440),
+            data,
         };
         config.validate()?;
         Ok(config)
@@ -381,7 +399,8 @@ impl PartialConfig {
     /// # Errors
     ///
     /// Returns [`ConfigError::Read`] if the file cannot be read, [`ConfigError::TooLarge`] if it exceeds 1 MiB, and
-    /// [`ConfigError::File`] if it is not valid TOML or has an unknown key or an invalid value.
+    /// [`ConfigError::File`] if it is not valid TOML or has an unknown key or an invalid value. A key that sets a
+    /// retention causes [`ConfigError::LocalRetention`].
     pub fn from_file(path: &Path) -> Result<Self, ConfigError> {
         let read = |source| ConfigError::Read { path: path.to_path_buf(), source };
         let found = fs::metadata(path).map_err(read)?.len();
@@ -393,8 +412,13 @@ impl PartialConfig {
 
     /// Parses the text of the file at `path`.
     pub(crate) fn parse(path: &Path, text: &str) -> Result<Self, ConfigError> {
-        let mut layer: Self = toml::from_str(text)
-            .map_err(|error| ConfigError::File { path: path.to_path_buf(), source: Box::new(error) })?;
+        let mut layer: Self = toml::from_str(text).map_err(|error: toml::de::Error| match RETENTION_KEYS
+            .iter()
+            .find(|key| error.message().contains(&format!("unknown field `{key}`")))
+        {
+            Some(key) => ConfigError::LocalRetention { setting: format!("`{key}` in {}", path.display()) },
+            None => ConfigError::File { path: path.to_path_buf(), source: Box::new(error) },
+        })?;
         layer.resolve_relative_paths(path.parent().unwrap_or(Path::new("")));
         Ok(layer)
     }
@@ -403,12 +427,18 @@ impl PartialConfig {
     ///
     /// # Errors
     ///
-    /// Returns [`ConfigError::Environment`] if a value is not UTF-8 or is invalid for its key.
+    /// Returns [`ConfigError::Environment`] if a value is not UTF-8 or is invalid for its key, and
+    /// [`ConfigError::LocalRetention`] if a variable sets a retention.
     pub fn from_environment(
         environment: impl IntoIterator<Item = (std::ffi::OsString, std::ffi::OsString)>,
     ) -> Result<Self, ConfigError> {
         let mut layer = Self::default();
         for (name, value) in environment {
+            if !value.is_empty() && RETENTION_KEYS.iter().any(|key| name == env_var_name(key).as_str()) {
+                return Err(ConfigError::LocalRetention {
+                    setting: format!("{} in the environment", name.display()),
+                });
+            }
             let Some(key) =
                 name.to_str().and_then(|name| KEYS.into_iter().find(|key| env_var_name(key) == name))
             else {
@@ -448,8 +478,8 @@ impl PartialConfig {
             connections_max: self.connections_max.or(below.connections_max),
             checkpoint_entries: self.checkpoint_entries.or(below.checkpoint_entries),
             checkpoint_bytes_max: self.checkpoint_bytes_max.or(below.checkpoint_bytes_max),
-            keep_bytes: self.keep_bytes.or(below.keep_bytes),
-            keep_hours: self.keep_hours.or(below.keep_hours),
+            window_bytes: self.window_bytes.or(below.window_bytes),
+            window_hours: self.window_hours.or(below.window_hours),
             http: self.http.or(below.http),
             scrub_minutes: self.scrub_minutes.or(below.scrub_minutes),
             tls: PartialTlsConfig {
@@ -486,8 +516,8 @@ impl PartialConfig {
             "checkpoint_bytes_max" => {
                 self.checkpoint_bytes_max = Some(parse_value(value, "a number of bytes")?);
             }
-            "keep_bytes" => self.keep_bytes = Some(parse_value(value, "a number of bytes")?),
-            "keep_hours" => self.keep_hours = Some(parse_value(value, "a number of hours")?),
+            "window_bytes" => self.window_bytes = Some(parse_value(value, "a number of bytes")?),
+            "window_hours" => self.window_hours = Some(parse_value(value, "a number of hours")?),
             "http" => self.http = Some(parse_value(value, "an address such as 127.0.0.1:7480")?),
             "scrub_minutes" => self.scrub_minutes = Some(parse_value(value, "a number of minutes")?),
             _ => return Err(format!("there is no key `{key}`; the keys are {}", KEYS.join(", "))),

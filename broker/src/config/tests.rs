@@ -54,8 +54,8 @@ fn flags_override_environment_and_file_per_key() {
         [("SEQUOR_ELECTION_MS", "600"), ("SEQUOR_TICK_MS", "5"), ("SEQUOR_TLS_KEY", "other.key")];
     let flags = PartialConfig { tick_ms: Some(15), heartbeat_ms: Some(60), ..PartialConfig::default() };
     let config = load(FILE, &environment, flags).1.unwrap();
-    let got = (config.tick_ms, config.heartbeat_ms, config.election_ms, config.segment_bytes);
-    assert_eq!(got, (15, 60, 600, 64 << 20), "flag over environment over file over default");
+    let got = (config.tick_ms, config.heartbeat_ms, config.election_ms, config.mtu);
+    assert_eq!(got, (15, 60, 600, 6500), "flag over environment over file over default");
     assert_eq!(
         config.tls.key,
         Path::new("other.key"),
@@ -64,15 +64,11 @@ fn flags_override_environment_and_file_per_key() {
 }
 
 #[test]
-fn a_small_log_has_small_segments_unless_their_size_is_set() {
-    let segment_mib = |keep_bytes, segment_bytes| {
-        let flags = PartialConfig { keep_bytes: Some(keep_bytes), segment_bytes, ..PartialConfig::default() };
-        load(FILE, &[], flags).1.unwrap().segment_bytes >> 20
-    };
-    assert_eq!(segment_mib(100 << 30, None), 64);
-    assert_eq!(segment_mib(200_000_000, None), 11);
-    assert_eq!(segment_mib(50_000_000, None), 8);
-    assert_eq!(segment_mib(200_000_000, Some(32 << 20)), 32);
+fn a_small_volume_has_small_segments() {
+    assert_eq!(
+        [100 << 30, 2 << 30, 200 << 20].map(|bytes| super::default_segment_bytes(bytes) >> 20),
+        [64, 16, 8]
+    );
 }
 
 #[test]

@@ -40,6 +40,10 @@ impl BrokerCore {
             .into_iter()
             .chain(state.sessions().earliest_deadline_ms())
             .chain(state.topics().next_retention_expiry_ms())
+            .chain(
+                (state.topics().is_resolving_retention() || state.trim_progress() < state.trim_target())
+                    .then_some(0),
+            )
             .chain(state.staging().next_deadline_ms());
         let until_ms = deadlines_ms.map(|deadline_ms| deadline_ms.saturating_sub(log_time_ms));
         Some(until_ms.fold(self.retention.time_to_no_op_entry_ms(state, log_time_ms)?, u64::min) * 1000)

@@ -130,7 +130,7 @@ pub use self::{
         to_protocol_resource,
     },
     response_queue::OutgoingResponse,
-    settings::{CoreSettings, RaftTiming, RetentionPolicy},
+    settings::{CoreSettings, RaftTiming, WindowLimits},
     stats::{IoDriverStats, SocketStats},
 };
 
@@ -212,8 +212,7 @@ impl BrokerCore {
             start.is_last_entry_in_log(&log),
             "the log does not contain the last entry of the start state"
         );
-        let log_pins =
-            LogPins::new(settings.retention, start.compute_log_pins(), start.state().log_time_ms());
+        let log_pins = LogPins::new(settings.window, start.compute_log_pins(), start.state().log_time_ms());
         let state = AppliedState::new(start, log.first_index(), settings.feature_level);
         let members = Arc::clone(state.machine().members());
         Self {
@@ -229,7 +228,7 @@ impl BrokerCore {
             pending_read_index: None,
             leader_at_subscribe: None,
             responses: ResponseQueue::default(),
-            retention: RetentionScheduler::new(settings.retention),
+            retention: RetentionScheduler::default(),
             log_pins,
             is_deleting_segments: false,
             topic_trimmer: TopicTrimmer::default(),

@@ -20,8 +20,8 @@ pub struct CoreSettings {
     /// The highest feature level that this broker supports:
     /// [`FEATURE_LEVEL`](sequor_state::entry_effects::FEATURE_LEVEL), or a lower one to emulate an older version.
     pub feature_level: u16,
-    /// The retention policy that this broker applies as the leader.
-    pub retention: RetentionPolicy,
+    /// How much of the newest log this broker keeps in place as the leader.
+    pub window: WindowLimits,
     /// The seed of all randomness in this core.
     pub seed: u64,
 }
@@ -35,13 +35,23 @@ pub struct RaftTiming {
     pub election_ticks: u32,
 }
 
-/// The retention policy for records. The leader trims by size one segment at a time, and by age every ten minutes. By
-/// default, all records are retained.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct RetentionPolicy {
-    /// Retain at least this many bytes of the most recent log.
-    pub keep_bytes: Option<u64>,
-    /// Retain records younger than this many milliseconds of log time. Log time stops while no broker runs, and is
-    /// unaffected by wrong wall clocks.
-    pub age_ms: Option<u64>,
+/// The limits of the window: the newest entries, which the brokers do not reclaim while they have space. They decide
+/// how far a point-in-time restore reaches back, and never which records exist.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct WindowLimits {
+    /// Maximum age of the entries, in milliseconds of log time.
+    pub age_ms: u64,
+    /// Maximum size in bytes. `None` stands for a quarter of the log and the free space together.
+    pub bytes: Option<u64>,
+}
+
+impl WindowLimits {
+    /// A window of 25 hours, so that daily backups overlap.
+    pub const DEFAULT: Self = Self { age_ms: 25 * 3_600_000, bytes: None };
+}
+
+impl Default for WindowLimits {
+    fn default() -> Self {
+        Self::DEFAULT
+    }
 }

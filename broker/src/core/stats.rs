@@ -30,8 +30,8 @@ pub struct IoDriverStats {
     pub certificate_expiries: Vec<CertificateExpiry>,
     /// The connected clients, and the connections that the broker has rejected.
     pub connections: ConnectionStats,
-    /// The memory usage of the process in bytes, excluding the log's mapped pages.
-    pub memory_bytes: Option<u64>,
+    /// The memory usage of the process in bytes, excluding the log's mapped pages, and its limit.
+    pub memory_usage: Option<ResourceUsage>,
     /// The latency of fsyncs.
     pub fsync_latency: LatencySummary,
     /// The latency until an entry is durable on a quorum.

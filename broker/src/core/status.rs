@@ -55,8 +55,8 @@ impl BrokerCore {
 
     /// Returns this broker's version, uptime and load.
     pub(super) fn activity_stats(&self, now: MonotonicTime) -> BrokerActivityStats {
-        let IoDriverStats { memory_bytes: memory, fsync_latency: syncs, commit_latency: commits, .. } =
-            self.host_stats;
+        let memory = self.host_stats.memory_usage.as_ref().map(|usage| usage.count);
+        let IoDriverStats { fsync_latency: syncs, commit_latency: commits, .. } = self.host_stats;
         let RequestCounters { writes, reads } = self.request_counters;
         let fenced = self.responses.fenced_request_count();
         let version = env!("CARGO_PKG_VERSION").to_owned();
@@ -78,7 +78,8 @@ impl BrokerCore {
             .machine()
             .resource_usage()
             .into_iter()
-            .chain(self.host_stats.checkpoint_size_usage.clone());
+            .chain(self.host_stats.checkpoint_size_usage.clone())
+            .chain(self.host_stats.memory_usage.clone());
         let (mut of_clients, mut usage): (Vec<_>, Vec<_>) = all.partition(|usage| usage.client.is_some());
         let per_mille =
             |usage: &ResourceUsage| u128::from(usage.count) * 1000 / u128::from(usage.limit.max(1));

@@ -93,7 +93,7 @@ fn start_core() -> BrokerCore {
     let RecoveredLog { log, commit_index, .. } = opened.expect("the disk is empty");
 
     let settings = CoreSettings {
-        retention: Default::default(),
+        window: Default::default(),
         cluster: ClusterId(CLUSTER),
         timeline: Timeline([8; 16]),
         broker: BrokerId(1),

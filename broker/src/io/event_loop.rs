@@ -30,7 +30,7 @@ use std::{
 
 use bytes::Bytes;
 use sequor_protocol::{
-    BrokerId, BrokerStatus, ClockStatus, DivergedFollower, Offset, Response, SegmentResourceKind,
+    BrokerId, BrokerStatus, ClockStatus, DivergedFollower, Response, SegmentResourceKind, SpacePressure,
 };
 use sequor_transport::close_codes::CloseCode;
 use sequor_wal::{
@@ -124,8 +124,8 @@ pub(super) struct BrokerEventLoop<'a> {
     has_logged_slow_disk: bool,
     /// Whether the clock skew warning has been logged.
     has_logged_clock_skew: bool,
-    /// The first readable offset, as last logged.
-    logged_first_offset: Offset,
+    /// Whether the retained data fills the volume, as last logged.
+    is_volume_full: bool,
     logged_diverged_followers: Vec<DivergedFollower>,
     logged_exhausted_resource: Option<SegmentResourceKind>,
     phase: ShutdownPhase,
@@ -143,7 +143,6 @@ impl<'a> BrokerEventLoop<'a> {
     ) -> std::io::Result<Self> {
         let on_failure = host.disk_failure_policy();
         let scrubs = ScrubScheduler::start(config.scrub_interval(), on_failure)?;
-        let first = broker.core().first_offset();
         Ok(Self {
             broker,
             peers,
@@ -169,7 +168,7 @@ impl<'a> BrokerEventLoop<'a> {
             disk_stall_start_and_logged: None,
             has_logged_slow_disk: false,
             has_logged_clock_skew: false,
-            logged_first_offset: first,
+            is_volume_full: false,
             logged_diverged_followers: Vec::new(),
             logged_exhausted_resource: None,
             phase: ShutdownPhase::Serving,
@@ -343,7 +342,7 @@ impl<'a> BrokerEventLoop<'a> {
         self.log_disk_stall(core);
         self.log_slow_disk(core);
         self.check_clock_skew(core);
-        self.log_trims(core);
+        self.update_disk_space(core);
         self.log_diverged_followers(core);
         self.host.observe(&status, core.readiness());
         if self.monitor.is_publish_due() {
@@ -395,12 +394,12 @@ impl<'a> BrokerEventLoop<'a> {
         let broker = &self.broker;
         let credentials = broker.network().credentials();
         let callers = broker.connection_stats(self.peers.duplicate_processes());
-        let (disk_space, memory_bytes) = self.monitor.disk_and_memory_usage();
+        let (disk_space, memory_usage) = self.monitor.disk_and_memory_usage();
         core.set_host_stats(IoDriverStats {
             disk_space,
             certificate_expiries: credentials.certificate_expiries(),
             connections: callers.clone(),
-            memory_bytes,
+            memory_usage: memory_usage.clone(),
             fsync_latency: self.fsync_latency.summary(),
             commit_latency: self.commit_latency.histogram.summary(),
             checkpoint_error: self.checkpoints.last_error.clone(),
@@ -418,6 +417,7 @@ impl<'a> BrokerEventLoop<'a> {
             diverged_follower_count: core.diverged_followers().len() as u64,
             panic_counts: core.panics(),
             checkpoint_size_usage: self.checkpoints.checkpoint_size_usage(),
+            memory_usage,
             retention: core.retention_status(),
             is_checkpoint_failing: self.checkpoints.last_error.is_some(),
             state_and_log_time: core.state_and_log_time(),
@@ -576,16 +576,14 @@ impl<'a> BrokerEventLoop<'a> {
         self.has_logged_clock_skew = is_wrong;
     }
 
-    /// Logs each trim, because trimmed records cannot be recovered.
-    fn log_trims(&mut self, core: &BrokerCore) {
-        let first = core.first_offset();
-        if first > self.logged_first_offset {
-            tracing::info!(
-                before = first.0,
-                records = first.0 - self.logged_first_offset.0,
-                "records were trimmed"
-            );
-            self.logged_first_offset = first;
+    /// Passes the free disk space to the core, and logs when appends stop or resume because of it.
+    fn update_disk_space(&mut self, core: &mut BrokerCore) {
+        let Some(space) = self.monitor.take_disk_space_sample() else { return };
+        let is_full = core.set_free_disk_bytes(self.broker.now(), space.free) == SpacePressure::Full;
+        match (std::mem::replace(&mut self.is_volume_full, is_full), is_full) {
+            (false, true) => tracing::warn!("the retained data fills the volume: see `sequor check`"),
+            (true, false) => tracing::info!("the volume has space for appends again"),
+            _ => {}
         }
     }
 

@@ -67,8 +67,10 @@ pub(super) const CREDENTIALS_POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Interval at which the driver publishes the broker's status to the monitor.
 pub(super) const MONITOR_UPDATE_INTERVAL: Duration = Duration::from_millis(100);
-/// Interval at which free disk space is checked.
-pub(super) const DISK_SPACE_POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// Interval at which the memory usage is checked.
+pub(super) const MEMORY_POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// Interval at which free disk space is checked. Appends must not use up the headroom of a small volume in between.
+pub(super) const DISK_SPACE_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Maximum apply lag of a ready broker: it must have applied the entries that were committed this long ago.
 pub(super) const APPLY_LAG_MAX: Duration = Duration::from_secs(1);
 /// A broker whose event loop has published no status for this long counts as stuck.

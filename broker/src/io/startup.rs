@@ -40,8 +40,7 @@ use super::{
 use crate::{
     config::Config,
     core::{
-        BrokerCore, CoreSettings, CoreStartupState, HaltReason, RaftTiming, RetentionPolicy,
-        time::MonotonicTime,
+        BrokerCore, CoreSettings, CoreStartupState, HaltReason, RaftTiming, WindowLimits, time::MonotonicTime,
     },
 };
 
@@ -166,7 +165,6 @@ pub(super) fn open_broker(
         newest_checkpoint_index: startup_state.last_index(),
         newest_checkpoint_bytes: size_bytes,
         newest_checkpoint_feature_level: startup_state.state().feature_level(),
-        has_size_based_retention: config.keep_bytes.is_some(),
         has_corrupt_checkpoint,
     };
 
@@ -297,9 +295,11 @@ fn core_settings(config: &Config, identity: &BrokerIdentity) -> Result<CoreSetti
             election_ticks: ticks(config.election_ms),
         },
         feature_level: sequor_state::feature_level::supported_feature_level(),
-        retention: RetentionPolicy {
-            keep_bytes: config.keep_bytes,
-            age_ms: config.keep_hours.map(|hours| hours * 3_600_000),
+        window: WindowLimits {
+            bytes: config.window_bytes,
+            age_ms: config
+                .window_hours
+                .map_or(WindowLimits::DEFAULT.age_ms, |hours| hours.saturating_mul(3_600_000)),
         },
         seed,
     })

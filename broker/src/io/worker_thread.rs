@@ -66,18 +66,10 @@ impl<O: BlockingTask> WorkerThread<O> {
     /// Starts the worker thread. It ends when this handle is dropped; the drop waits for the current task, with a
     /// timeout.
     pub(super) fn start(on_failure: DiskFailurePolicy) -> io::Result<Self> {
-        Self::start_with_priority(on_failure, O::IS_LATENCY_SENSITIVE)
-    }
-
-    /// Like [`WorkerThread::start`], but overrides [`BlockingTask::IS_LATENCY_SENSITIVE`].
-    pub(super) fn start_with_priority(
-        on_failure: DiskFailurePolicy,
-        is_latency_sensitive: bool,
-    ) -> io::Result<Self> {
         let (tasks, task_receiver) = mpsc::channel::<O>();
         let (result_sender, results) = async_mpsc::unbounded_channel();
         let thread = thread::Builder::new().name(O::THREAD_NAME.to_owned()).spawn(move || {
-            if !is_latency_sensitive {
+            if !O::IS_LATENCY_SENSITIVE {
                 platform::lower_thread_priority();
             }
 

@@ -34,6 +34,10 @@ pub(crate) fn anonymous_memory_bytes() -> Option<u64> {
     None
 }
 
+pub(crate) fn memory_limit_bytes() -> Option<u64> {
+    None
+}
+
 #[expect(unsafe_code, reason = "without /proc, only sigaction(2) reports the disposition of a signal")]
 pub(crate) fn is_signal_ignored(number: i32) -> bool {
     // SAFETY: All zeros are a valid `sigaction`. With a null second argument, the call only writes to `action`.

@@ -42,8 +42,8 @@ listen = \"{listen}\"   # UDP and TCP; the advertised address is {address}; `seq
 # connections_max = 1000    # maximum number of connected clients; administrators get 8 more
 # checkpoint_entries = 100000   # entries between checkpoints: the most that a restart replays
 # checkpoint_bytes_max = 536870912 # size of a checkpoint at which the broker rejects writes
-# keep_bytes = 107374182400 # trim the oldest records once the log is larger; by default all are kept
-# keep_hours = 720          # trim records that are older; by default all are kept
+# window_hours = 25         # age up to which log entries stay in place; it deletes no record
+# window_bytes = 107374182400 # size limit of those entries; by default a quarter of the volume
 # http = \"127.0.0.1:7480\"   # TCP: /metrics, /livez and /readyz for monitoring; unauthenticated
 # scrub_minutes = 1440          # interval between checks of all data on disk for corruption
 

@@ -51,7 +51,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use sequor_protocol::{ADMINISTRATOR, BrokerId, ClusterId, Timeline};
+use sequor_protocol::{ADMINISTRATOR, BrokerId, ClusterId, Timeline, TopicRetention};
 use sequor_state::cluster::initial_state::{
     ClusterWideSettings, InitialClusterConfig, InitialConfigError, Member,
 };
@@ -96,18 +96,19 @@ impl ClusterDir {
     /// Returns [`SetupError::NotEmpty`] if the directory has other contents, [`SetupError::Busy`] if another process is
     /// creating a cluster in it, and another variant if a file cannot be created. The partial cluster is then deleted.
     pub fn create<A: Clone + Into<Address>>(path: &Path, addresses: &[A]) -> Result<Self, SetupError> {
-        Self::create_with_validity(path, addresses, CertificateValidity::default())
+        Self::create_with_options(path, addresses, CertificateValidity::default(), TopicRetention::FOREVER)
     }
 
-    /// Like [`ClusterDir::create`], but with the given certificate validity.
+    /// Like [`ClusterDir::create`], but with the given certificate validity and default retention.
     ///
     /// # Errors
     ///
     /// Fails in the same cases as [`ClusterDir::create`].
-    pub fn create_with_validity<A>(
+    pub fn create_with_options<A>(
         path: &Path,
         addresses: &[A],
         validity: CertificateValidity,
+        default_retention: TopicRetention,
     ) -> Result<Self, SetupError>
     where
         A: Clone + Into<Address>,
@@ -118,6 +119,8 @@ impl ClusterDir {
             validity,
             InitialClusterData::Empty,
             |initial_config, directories| {
+                let settings = ClusterWideSettings { default_retention, ..*initial_config.settings() };
+                let initial_config = &InitialClusterConfig::new(initial_config.members().to_vec(), settings)?;
                 directories
                     .iter()
                     .try_for_each(|(dir, identity)| data_dir::create(dir, identity, initial_config))

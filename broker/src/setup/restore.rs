@@ -61,7 +61,7 @@ pub enum RestoreError {
 }
 
 impl ClusterDir {
-    /// Creates a new cluster in `path`, like [`ClusterDir::create_with_validity`], with the data of another one.
+    /// Creates a new cluster in `path`, like [`ClusterDir::create_with_options`], with the data of another one.
     ///
     /// # Errors
     ///
@@ -143,6 +143,6 @@ pub(super) fn new_target(
     Ok(RestoreTarget {
         disk: Arc::new(disk),
         identity: BrokerIdentity { incarnation: Some(random_bytes()?), ..identity.clone() },
-        segment_bytes: default_segment_bytes(Some(log_bytes)),
+        segment_bytes: default_segment_bytes(log_bytes.saturating_mul(8)),
     })
 }

@@ -12,7 +12,7 @@
 //! 9  roles         the current members, each with its role
 //! 10 idempotency   idempotency keys of transactions that may still be retried
 //! 12 groups        consumer groups, and the records that were counted for them
-//! 13 topics        the newest topic id, followed by each topic with its extents
+//! 13 topics        the newest topic id, the retention rules and the removals; then each topic with its extents
 //! 16 staging       the staged transactions, with their runs
 //! ```
 //!
@@ -35,6 +35,7 @@ use crate::{
     cluster::initial_state::InitialClusterConfig,
     keys::{fences::FenceTable, kv::KvView},
     leases::{sessions::SessionTable, txn_deduplication::IdempotencyKeys},
+    ops::WindowStart,
     sections::{Section, SectionError, SectionReader},
     staging::table::StagingTable,
     topics::topic_table::TopicTable,
@@ -56,7 +57,7 @@ const STAGING: Section = Section::new(16, &[]);
 struct CheckpointCounters {
     log_time_ms: u64,
     entry_wall_ms: u64,
-    first_offset: Offset,
+    window_start: WindowStart,
     end_offset: Offset,
     trim_target: Offset,
     id_counter: Token,
@@ -98,11 +99,11 @@ impl StateMachine {
     #[must_use]
     pub fn encode(&self) -> Vec<FileSection> {
         let level = self.feature_level;
-        let (newest_topic, topics) = self.topics.to_checkpoint();
+        let (topics_header, topics) = self.topics.to_checkpoint();
         let counters = CheckpointCounters {
             log_time_ms: self.log_time_ms,
             entry_wall_ms: self.entry_wall_ms,
-            first_offset: self.first_offset,
+            window_start: self.window_start,
             end_offset: self.end_offset,
             trim_target: self.trim_target,
             id_counter: self.id_counter,
@@ -119,7 +120,7 @@ impl StateMachine {
             ROLES.encode(level, &*self.members),
             IDEMPOTENCY_KEYS.encode(level, &self.idempotency_keys.to_checkpoint()),
             GROUPS.encode(level, &self.groups.to_checkpoint()),
-            TOPICS.encode_with_blocks(level, (newest_topic, vec![topics])),
+            TOPICS.encode_with_blocks(level, (topics_header, vec![topics])),
             STAGING.encode(level, &self.staging.to_checkpoint()),
         ]);
         sections
@@ -158,13 +159,13 @@ impl StateMachine {
             feature_level: reader.level(),
             log_time_ms: counters.log_time_ms,
             entry_wall_ms: counters.entry_wall_ms,
-            first_offset: counters.first_offset,
+            window_start: counters.window_start,
             end_offset: counters.end_offset,
             trim_target: counters.trim_target,
             id_counter: counters.id_counter,
             producers: reader.take_with_blocks(PRODUCERS, ProducerTable::from_checkpoint)?,
             topics: reader
-                .take_with_blocks(TOPICS, |newest, topics| TopicTable::from_checkpoint(newest, &topics))?,
+                .take_with_blocks(TOPICS, |header, topics| TopicTable::from_checkpoint(header, &topics))?,
             sessions: SessionTable::from_checkpoint(reader.take(SESSIONS)?),
             kv: reader.take_with_blocks(KEYS, KvView::from_checkpoint)?,
             fences: FenceTable::from_checkpoint(reader.take(FENCES)?),
@@ -191,7 +192,8 @@ impl StateMachine {
         let StateHash(idempotency_keys) = self.idempotency_keys.state_hash();
         let numbers = [
             self.log_time_ms,
-            self.first_offset.0,
+            self.window_start.index,
+            self.window_start.offset.0,
             self.end_offset.0,
             self.trim_target.0,
             self.id_counter.0,

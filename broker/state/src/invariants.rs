@@ -12,7 +12,10 @@ impl StateMachine {
     /// # Panics
     /// Panics if an invariant does not hold.
     pub fn check_invariants(&self) {
-        assert!(self.first_offset <= self.trim_target.min(self.end_offset), "the log is not trimmed too far");
+        assert!(
+            [self.trim_target, self.window_start.offset, self.end_offset].is_sorted(),
+            "the start of the window"
+        );
         assert_eq!(self.members_hash, self.members.state_hash(), "the hash of the members");
         self.members.check_invariants();
         self.producers.check_invariants(self);

@@ -37,6 +37,7 @@ pub mod ops;
 mod packed_map;
 mod pagination;
 pub mod sections;
+mod shared_block;
 pub mod staging;
 mod state_hash;
 pub mod state_machine;

@@ -16,7 +16,10 @@ use sequor_wal::FileSection;
 use serde::{Serialize, de::DeserializeOwned};
 use thiserror::Error;
 
-use crate::feature_level::{FEATURE_LEVEL_MIN, RequiredLevel, UnsupportedLevel, supported_feature_level};
+use crate::{
+    feature_level::{FEATURE_LEVEL_MIN, RequiredLevel, UnsupportedLevel, supported_feature_level},
+    shared_block::CheckpointBlocks,
+};
 
 const LEVEL: Section = Section::new(15, &[]);
 
@@ -93,6 +96,7 @@ pub enum SectionError {
 pub struct SectionReader {
     level: u16,
     unread: BTreeMap<u32, Bytes>,
+    borrows_blocks: bool,
 }
 
 impl SectionReader {
@@ -101,13 +105,19 @@ impl SectionReader {
     /// # Errors
     /// Returns [`SectionError::UnsupportedLevel`] or [`SectionError::Unreleased`] if another version is needed.
     pub fn new(sections: impl IntoIterator<Item = (u32, Bytes)>) -> Result<Self, SectionError> {
-        let mut reader = Self { level: 0, unread: sections.into_iter().collect() };
+        let mut reader = Self { level: 0, unread: sections.into_iter().collect(), borrows_blocks: false };
         let required: RequiredLevel = reader.take_optional(LEVEL)?.ok_or(SectionError::Unreleased)?;
         if required.level < FEATURE_LEVEL_MIN {
             return Err(SectionError::Unreleased);
         }
         required.check(supported_feature_level())?;
         Ok(Self { level: required.level, ..reader })
+    }
+
+    /// Makes the decoded state refer to the blocks in the sections, instead of copying them.
+    #[must_use]
+    pub fn borrowing_blocks(self) -> Self {
+        Self { borrows_blocks: true, ..self }
     }
 
     /// Returns the feature level of the cluster that wrote the sections.
@@ -139,13 +149,18 @@ impl SectionReader {
     pub(crate) fn take_with_blocks<C: DeserializeOwned, T>(
         &mut self,
         section: Section,
-        assemble: impl FnOnce(C, Bytes) -> Option<T>,
+        assemble: impl FnOnce(C, CheckpointBlocks) -> Option<T>,
     ) -> Result<T, SectionError> {
         let bytes = self.unread.remove(&section.id).ok_or(SectionError::Missing(section.id))?;
         bytes
             .strip_prefix(&[section.version_at(self.level)])
             .and_then(|body| postcard::take_from_bytes(body).ok())
-            .and_then(|(content, blocks)| assemble(content, bytes.slice_ref(blocks)))
+            .and_then(|(content, blocks)| {
+                assemble(
+                    content,
+                    CheckpointBlocks { bytes: bytes.slice_ref(blocks), are_borrowed: self.borrows_blocks },
+                )
+            })
             .ok_or(SectionError::Malformed(section.id))
     }
 

@@ -13,11 +13,10 @@
 
 use std::{borrow::Cow, ops::Range, sync::Arc};
 
-use sequor_injected_bugs::inject_bug;
 use sequor_protocol::{
     AppendResponse, GroupLag, KeyRange, LimitedResourceKind, Offset, OffsetSpan, OpenSessionRequest,
     ProducerId, Rejection, ResourceUsage, Response, Revision, Sequence, SequenceOutcome, SessionPurpose,
-    Token, TopicError,
+    Token, TopicError, UNNAMED_TOPIC,
     batch::Batch,
     limits::FENCES_MAX,
     stored::{KeyKind, StoredValue},
@@ -43,8 +42,9 @@ use crate::{
         sessions::SessionTable,
         txn_deduplication::{CommittedTxn, IDEMPOTENCY_KEYS_MAX, IdempotencyKeys},
     },
+    ops::WindowStart,
     staging::table::StagingTable,
-    topics::topic_table::TopicTable,
+    topics::{topic::Topic, topic_table::TopicTable},
 };
 
 /// For how many milliseconds after a trim by a client the brokers write checkpoints without throttling them.
@@ -54,15 +54,13 @@ const URGENT_RECLAIM_MS: u64 = 300_000;
 /// clone is O(1).
 ///
 /// Invariants:
-/// 1. `end_offset` is the number of records in all applied entries, because offsets have no gaps. `first_offset` never
-///    decreases, and is not above `end_offset`.
+/// 1. `end_offset` is the number of records in all applied entries, because offsets have no gaps.
 /// 2. `id_counter` never decreases. Each new producer or session id is allocated by incrementing it.
 /// 3. `log_time_ms` is that of the last applied entry, and never decreases.
 /// 4. The anonymous producers are exactly those in `sessions`.
 /// 5. `producers` holds at most as many names as the settings allow. When it is full, it rejects new names and evicts
 ///    none.
-/// 6. `first_offset` is at most `trim_target`. It is below it only while a topic with the log's retention may have a
-///    record before the target.
+/// 6. `trim_target`, the offset of `window_start` and `end_offset` ascend in this order, and never decrease.
 #[derive(Clone, Debug)]
 pub struct StateMachine {
     /// The initial members, and the settings that all brokers share.
@@ -73,10 +71,9 @@ pub struct StateMachine {
     /// Feature level of the cluster, which every broker supports.
     pub(crate) feature_level: u16,
     pub(crate) log_time_ms: u64,
-    /// The first offset that clients can read.
-    pub(crate) first_offset: Offset,
+    pub(crate) window_start: WindowStart,
     pub(crate) end_offset: Offset,
-    /// The offset up to which the log is to be trimmed.
+    /// The log offset before which the records without a topic are to be deleted.
     pub(crate) trim_target: Offset,
     pub(crate) id_counter: Token,
     pub(crate) producers: ProducerTable,
@@ -90,9 +87,8 @@ pub struct StateMachine {
     /// Raft index of the last trim or value rewrite, which made old segments deletable. 0 if that entry is in the
     /// checkpoint that this broker started from.
     pub(crate) last_reclaim_index: Index,
-    /// Raft index of the last entry in which retention removed records of a topic, or an abort removed staged ones. It
-    /// is not in a checkpoint either.
-    pub(crate) last_record_expiry_index: Index,
+    /// Raft index of the last entry that aborted staged records. It is not in a checkpoint either.
+    pub(crate) last_abort_index: Index,
     /// Until this log time, a client may be waiting for the disk space of a trim.
     pub(crate) urgent_reclaim_deadline_ms: u64,
     /// Raft index of the entry that is being applied, or was applied last.
@@ -131,10 +127,10 @@ impl StateMachine {
             members_hash: members.state_hash(),
             members: Arc::new(members),
             log_time_ms: 0,
-            first_offset: Offset(0),
+            window_start: WindowStart::INITIAL,
             end_offset: Offset(0),
             trim_target: Offset(0),
-            topics: TopicTable::default(),
+            topics: TopicTable::new(initial_config.settings().default_retention),
             staging: StagingTable::default(),
             entry_wall_ms: 0,
             id_counter: Token(0),
@@ -145,7 +141,7 @@ impl StateMachine {
             groups: ConsumerGroupTable::default(),
             idempotency_keys: IdempotencyKeys::default(),
             last_reclaim_index: 0,
-            last_record_expiry_index: 0,
+            last_abort_index: 0,
             urgent_reclaim_deadline_ms: 0,
             entry_index: 0,
         }
@@ -188,16 +184,22 @@ impl StateMachine {
         self.log_time_ms = self.log_time_ms.max(log_time_ms);
         self.entry_index = index;
         self.entry_wall_ms = wall_ms;
-        self.producers.remove_trimmed_chains(self.first_offset);
+        self.producers.remove_trimmed_chains(self.window_start.offset);
         self.kv.compact_expired_versions(self.log_time_ms);
         self.idempotency_keys.remove_expired(self.log_time_ms);
         follows
     }
 
-    /// Returns the offset of the first record that clients can read.
+    /// Returns the offset of the first record that any topic retains. Later ones may be removed.
     #[must_use]
     pub fn first_offset(&self) -> Offset {
-        self.first_offset
+        self.topics.first_log_offset().unwrap_or(self.end_offset)
+    }
+
+    /// Returns the point from which the log has all records in their original entries, whether retained or not.
+    #[must_use]
+    pub fn window_start(&self) -> WindowStart {
+        self.window_start
     }
 
     /// Returns the end offset: the offset that the next record will get.
@@ -212,27 +214,23 @@ impl StateMachine {
         self.entry_wall_ms
     }
 
-    /// Returns the offset up to which the log is to be trimmed. [`StateMachine::first_offset`] follows it.
+    /// Returns the log offset before which the records without a topic are to be deleted.
     #[must_use]
     pub fn trim_target(&self) -> Offset {
         self.trim_target
     }
 
-    /// Moves the first offset towards the trim target, as far as the topics with the log's retention are trimmed.
-    pub(crate) fn advance_first_offset(&mut self) {
-        let oldest = self.topics.oldest_log_offset();
-        inject_bug!(TrimIgnoresTopics, let oldest = None);
-        let first = oldest.map_or(self.trim_target, |oldest| oldest.min(self.trim_target));
-        if first > self.first_offset {
-            self.first_offset = first;
-            self.last_reclaim_index = self.entry_index;
-        }
+    /// Returns the log offset up to which the leader has reached the [target](StateMachine::trim_target).
+    #[must_use]
+    pub fn trim_progress(&self) -> Offset {
+        let oldest = self.topics.get(UNNAMED_TOPIC).and_then(Topic::oldest_extent);
+        oldest.map_or(self.trim_target, |oldest| oldest.first_log_offset.min(self.trim_target))
     }
 
     /// Returns the readable offsets of a topic, or of the log.
     #[must_use]
     pub fn readable_offsets(&self, topic: Option<&str>) -> Range<Offset> {
-        topic.map_or(self.first_offset..self.end_offset, |name| self.topics.readable_offsets(name))
+        topic.map_or_else(|| self.first_offset()..self.end_offset, |name| self.topics.readable_offsets(name))
     }
 
     /// Returns the rejection for an offset that is outside [`StateMachine::readable_offsets`].
@@ -312,10 +310,10 @@ impl StateMachine {
         self.last_reclaim_index
     }
 
-    /// Returns the Raft index of the last entry that expired records of a topic, or aborted staged ones.
+    /// Returns the Raft index of the last entry that aborted staged records.
     #[must_use]
-    pub fn last_record_expiry_index(&self) -> Index {
-        self.last_record_expiry_index
+    pub fn last_abort_index(&self) -> Index {
+        self.last_abort_index
     }
 
     /// Returns whether a recent trim asked for its disk space to be reclaimed immediately.
@@ -412,10 +410,10 @@ impl StateMachine {
     }
 
     /// Returns whether `batch` is a re-batched retry that can no longer be compared with the original records, because
-    /// the first of them has been trimmed.
+    /// the first of them precedes the window.
     pub fn is_original_batch_trimmed(&self, batch: &Batch) -> bool {
         match self.evaluate_append(batch) {
-            Ok(AppendDedupResult::Rebatched { spans }) => spans[0].offset < self.first_offset,
+            Ok(AppendDedupResult::Rebatched { spans }) => spans[0].offset < self.window_start.offset,
             _ => false,
         }
     }
@@ -462,7 +460,7 @@ impl StateMachine {
         let end_of = |topic: Option<&str>| {
             topic.map_or(self.end_offset, |name| self.topics.readable_offsets(name).end)
         };
-        self.groups.apply_commit(commit, end_of, self.log_time_ms);
+        self.groups.apply_commit(commit, end_of, self.topics.removals().upper_bound().end, self.log_time_ms);
         let token = next_fencing_token(commit.base_revision);
         commit
             .fence_changes

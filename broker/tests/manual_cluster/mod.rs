@@ -9,7 +9,7 @@ use bytes::Bytes;
 use raft::eraftpb::{Message, MessageType};
 use sequor_broker::core::{
     BrokerCore, ClientId, CoreSettings, CoreStartupState, HaltReason, PeerMessage, RaftTiming, RequestOrigin,
-    RetentionPolicy, StreamId, time::MonotonicTime,
+    StreamId, WindowLimits, time::MonotonicTime,
 };
 use sequor_client::{
     core::Transaction,
@@ -76,6 +76,17 @@ impl ManualCluster {
     /// Starts a cluster in which broker 1 is the leader and has applied its no-op entry.
     pub(crate) fn with_leader() -> Self {
         let mut cluster = Self::start();
+        cluster.elect_first_broker();
+        cluster
+    }
+
+    /// Like `with_leader`, with these limits of the window.
+    pub(crate) fn with_window(window: WindowLimits) -> Self {
+        let mut cluster = Self::start();
+        for ((id, core), disk) in (1..).zip(&mut cluster.cores).zip(&cluster.disks) {
+            let start = CoreStartupState::initial(CLUSTER, &genesis());
+            *core = restart_with_window(window, start, disk, id, FEATURE_LEVEL);
+        }
         cluster.elect_first_broker();
         cluster
     }
@@ -359,12 +370,12 @@ pub(crate) fn restart_with_level(
 
 /// Like `restart_with_level`, from the state `start`.
 pub(crate) fn restart_from(start: CoreStartupState, disk: &MemoryDisk, id: u64, level: u16) -> BrokerCore {
-    restart_with_retention(RetentionPolicy::default(), start, disk, id, level)
+    restart_with_window(WindowLimits::default(), start, disk, id, level)
 }
 
-/// Like `restart_from`, with this retention policy.
-pub(crate) fn restart_with_retention(
-    retention: RetentionPolicy,
+/// Like `restart_from`, with these limits of the window.
+fn restart_with_window(
+    window: WindowLimits,
     start: CoreStartupState,
     disk: &MemoryDisk,
     id: u64,
@@ -383,7 +394,7 @@ pub(crate) fn restart_with_retention(
         tick_us: TICK_US,
         timing: RaftTiming { heartbeat_ticks: HEARTBEAT_TICKS as u32, election_ticks: 15 },
         feature_level: level,
-        retention,
+        window,
         seed: id,
     };
     BrokerCore::new(settings, start, log, commit_index, MonotonicTime(0))

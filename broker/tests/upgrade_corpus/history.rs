@@ -12,9 +12,9 @@ use sequor_state::{
     },
     entry_effects::{ENTRY_DATA_HEADER_BYTES, EntryDataHeader, encode_entry_data},
     ops::{
-        ChangeStaged, EntryEffect, EvaluationResult, ExtendSessions, ExtentBatch, LeaveJoint, Operation,
-        RelocateChanges, RelocateRecords, RelocateStaged, RelocateValues, RelocatedKey, SplitExtent,
-        TrimTopic, WriteOp as _,
+        AdvanceWindow, ChangeStaged, EntryEffect, EvaluationResult, ExtendSessions, ExtentBatch, LeaveJoint,
+        Operation, RelocateChanges, RelocateRecords, RelocateStaged, RelocateValues, RelocatedKey,
+        ResolveRetention, SplitExtent, TrimTopic, WindowStart, WriteOp as _,
     },
     staging::table::RunId,
     state_machine::StateMachine,
@@ -228,7 +228,7 @@ impl History {
         self.change_topic("orders", TopicChange::Create(TopicRetention::FOREVER));
         self.change_topic(
             "deleted",
-            TopicChange::CreateWithSubtopics(TopicRetention::Log, ["1".into()].into()),
+            TopicChange::CreateWithSubtopics(TopicRetention::Inherited, ["1".into()].into()),
         );
         self.change_topic("orders", TopicChange::AddSubtopics(TopicId(1), ["1".into()].into()));
         self.change_topic("deleted", TopicChange::Delete(TopicId(2)));
@@ -243,7 +243,7 @@ impl History {
         let retention = TopicRetention::Own { age_ms: Some(1 << 40), bytes: Some(1 << 30) };
         self.change_topic("orders", TopicChange::SetRetention(TopicId(1), retention));
         let topic = self.state.topics().get("orders").unwrap();
-        self.admit(&Operation::SplitExtent(SplitExtent::new(
+        self.admit(&Operation::SplitExtent(SplitExtent::at_limit(
             name(),
             topic,
             &batches,
@@ -252,17 +252,27 @@ impl History {
         self.change_topic("orders", TopicChange::Trim(TopicId(1), Offset(1)));
 
         let first_offset = Offset(2);
-        let first_record_location = Some((batches[2].log_offset, batches[2].chain_end_location.index));
-        self.admit(&Operation::TrimTopic(TrimTopic {
-            name: name(),
-            new_first_offset: first_offset,
-            first_record_location,
-        }));
+        self.admit(&Operation::TrimTopic(TrimTopic { name: name(), new_first_offset: first_offset }));
+        let topic = self.state.topics().get("orders").unwrap();
+        self.admit(&Operation::SplitExtent(SplitExtent::at_first_offset(name(), topic, &batches[1..])));
+        let start = WindowStart { index: batches[0].first_entry_index, offset: batches[0].log_offset };
+        self.admit(&Operation::AdvanceWindow(AdvanceWindow { start }));
         self.request(TrimRequest { before: self.state.end_offset(), reclaim_now: true });
-        let copy =
-            RelocateRecords { topic_name: name(), first_offset, batches: last_batch, batches_byte_offset: 0 };
+        let copy = RelocateRecords {
+            topic_name: name(),
+            parts: Vec::new(),
+            first_offset,
+            batches: last_batch,
+            batches_byte_offset: 0,
+        };
         self.admit(&Operation::RelocateRecords(copy));
         self.append_to_orders(8, CompressionCodec::None);
+
+        let suffixes = (1..1024).map(|number| number.to_string()).collect();
+        self.change_topic("many", TopicChange::CreateWithSubtopics(TopicRetention::Inherited, suffixes));
+        self.request(SetRetentionRuleRequest { prefix: "m".into(), retention, may_shorten: true });
+        self.admit(&Operation::ResolveRetention(ResolveRetention));
+        self.change_topic("many", TopicChange::Delete(self.state.topics().get("many").unwrap().id()));
     }
 
     /// Leaves one open and one failed transaction in the state.
@@ -319,7 +329,11 @@ impl History {
         }
         self.transact([Op::put(AclRule::Backup.storage_key("nightly"), ""), Op::put("old", LONG_VALUE)]);
         let mod_revision = self.state.kv().mod_revision(b"old").unwrap();
-        self.request(RetainRequest { oldest: Some(self.state.kv().revision()), history_ms: Some(7_200_000) });
+        self.request(RetainRequest {
+            oldest: Some(self.state.kv().revision()),
+            history_ms: Some(7_200_000),
+            history_bytes: Some(1 << 20),
+        });
         let keys =
             vec![RelocatedKey { key: "old".into(), mod_revision, value_bytes: LONG_VALUE.len() as u32 }];
         let values =
@@ -330,7 +344,8 @@ impl History {
         let change = effect.key_changes().unwrap();
         self.admit(&Operation::RelocateChanges(RelocateChanges {
             prev_revision: change.prev_revision,
-            writes_by_revision: vec![change.key_writes.to_vec()],
+            revision_count: 1,
+            writes_by_revision: vec![(0, change.key_writes.to_vec())],
             relocated_before_index: self.state.entry_index() + 1,
             concatenated_values: change.concatenated_values,
             values_byte_offset: 0,

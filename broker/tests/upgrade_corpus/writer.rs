@@ -49,7 +49,7 @@ pub(super) fn replay(disk: &Arc<dyn Disk>, start: CoreStartupState) -> BrokerCor
         tick_us: TICK_US,
         timing: RaftTiming { heartbeat_ticks: 1, election_ticks: 3 },
         feature_level: FEATURE_LEVEL,
-        retention: Default::default(),
+        window: Default::default(),
         seed: 1,
     };
     let mut core = BrokerCore::new(settings, start, log, commit_index, MonotonicTime(0));
@@ -104,9 +104,9 @@ fn encode_backup(core: &BrokerCore) -> Vec<u8> {
         log_time_ms: core.state().log_time_ms(),
         extent: core.state().log_bounds(Timeline(IDENTITY.timeline_id)),
         log_bytes: log.len() as u64,
-        state_bytes: checkpoints.encoded.len() as u64,
+        state_bytes: checkpoints.encoded_bytes(),
         prev_entry: (index, term, chained_crc),
         last_index: core.applied_index(),
     };
-    encode_backup_file(&metadata, &[BackupFilePart::State(checkpoints.encoded), BackupFilePart::Log(log)])
+    encode_backup_file(&metadata, &[BackupFilePart::State(checkpoints.encoded()), BackupFilePart::Log(log)])
 }

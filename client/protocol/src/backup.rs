@@ -339,7 +339,14 @@ mod tests {
         BackupMetadata {
             cluster: ClusterId([7; 16]),
             started_ms: 1_800_000_000_000,
-            extent: LogBounds { first, end, revision, timeline: Timeline([0x11; 16]), topic_id: None },
+            extent: LogBounds {
+                first,
+                end,
+                revision,
+                timeline: Timeline([0x11; 16]),
+                topic_id: None,
+                last_removal: crate::RemovalId::NONE,
+            },
             log_time_ms: 60_000,
             log_bytes: 1000,
             state_bytes: 5,

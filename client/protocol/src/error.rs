@@ -380,7 +380,7 @@ pub enum Rejection {
         operation: String,
     },
     /// The topic has an invalid name, or is not in the state that the request needs.
-    #[error("the topic `{}` {reason}", .topic.escape_debug())]
+    #[error("{} {reason}", crate::topic::describe_topic(.topic, *.reason))]
     Topic {
         /// The name of the topic.
         topic: String,
@@ -390,7 +390,8 @@ pub enum Rejection {
     /// A topic cannot be deleted, because a consumer group reads it. The group's offset would be wrong for a new topic
     /// with the same name.
     #[error(
-        "the consumer group {group} reads the topic {topic}. Delete the group first: `sequor consumer delete {group}`"
+        "the consumer group {group} reads the topic {topic}. Delete the group first: `sequor consumer delete \
+         {group}`. If it reads other topics too, let it catch up, or trim this topic to its end"
     )]
     TopicInUse {
         /// The consumer group that reads the topic.
@@ -430,6 +431,28 @@ pub enum Rejection {
         /// The first such sequence number.
         first: Sequence,
     },
+    /// The leader, or a follower that it needs for a quorum, has too little disk space for records and large values.
+    /// Nothing was written. Ids, locks and offset commits continue.
+    #[error("appends are rejected, because the disk of a broker is {}", if *.is_temporary {
+        "full until the broker has reclaimed space: write more slowly, or enlarge the volumes"
+    } else {
+        "full of retained data: shorten a retention, trim a topic or enlarge the volumes. `sequor check` lists the \
+         largest topics"
+    })]
+    DiskFull {
+        /// Whether the brokers can free the space without an operator.
+        is_temporary: bool,
+    },
+    /// The lookup needs the original log entry of a record, which the brokers have reclaimed.
+    #[error(
+        "the brokers no longer know the revision at offset {requested}: use offset {first} or a later one"
+    )]
+    BeforeWindow {
+        /// The log offset of the record.
+        requested: Offset,
+        /// The first offset of the brokers' window.
+        first: Offset,
+    },
     /// A rejection that only a newer protocol version knows. This variant must stay last, because the others are
     /// numbered by their position.
     #[error("{text}")]
@@ -456,6 +479,7 @@ impl Rejection {
             Self::Unavailable
             | Self::Busy { .. }
             | Self::ResourceExhausted { .. }
+            | Self::DiskFull { .. }
             | Self::QuotaExceeded { .. } => RetryClass::Backoff,
             Self::TooMany { of: LimitedResourceKind::BulkDeletions, .. } => RetryClass::Backoff,
             Self::OutcomeUnknown => RetryClass::Unknown,
@@ -490,6 +514,7 @@ impl Rejection {
             | Self::TransactionTimeoutOutOfRange { .. }
             | Self::LeaseExists { .. }
             | Self::OffsetOutOfRange { .. }
+            | Self::BeforeWindow { .. }
             | Self::TooLarge { .. }
             | Self::BadChecksum { .. }
             | Self::Malformed { .. }
@@ -670,7 +695,8 @@ impl SegmentResourceKind {
         match self {
             Self::Disk => "its disk is full",
             Self::Checkpoint => {
-                "its state has reached `checkpoint_bytes_max`; trim the log, or delete keys and compact their history"
+                "its state has reached `checkpoint_bytes_max`; shrink the key history with `sequor kv retain --size \
+                 SIZE`, or remove keys with `sequor kv del` and then `sequor kv compact`"
             }
             Self::Files => "it has reached its open file limit; raise the limit (ulimit -n, LimitNOFILE=)",
             Self::Memory => {

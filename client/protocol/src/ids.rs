@@ -60,6 +60,10 @@ number! {
     TopicId
 }
 number! {
+    /// Numbers the removals of records from topics, by retention, trim or deletion. The first removal has the id 1.
+    RemovalId
+}
+number! {
     /// The id of a staged transaction. Ids start at 1, and are never reused.
     TransactionId
 }
@@ -109,6 +113,18 @@ impl From<LeaseId> for ProducerId {
     fn from(lease: LeaseId) -> Self {
         Self(lease.0)
     }
+}
+
+impl TopicId {
+    /// The id of the [unnamed topic](crate::UNNAMED_TOPIC).
+    pub const UNNAMED: Self = Self(0);
+}
+
+impl RemovalId {
+    /// Precedes all removals.
+    pub const NONE: Self = Self(0);
+    /// Follows all removals, also future ones.
+    pub const ALL: Self = Self(u64::MAX);
 }
 
 impl RequestId {

@@ -71,6 +71,6 @@ pub use stored::{
 };
 pub use stored_batch::{BatchLocation, BatchPosition, StoredBatch, TopicPosition};
 pub use topic::{
-    SUBTOPIC_SEPARATOR, TopicErasure, TopicError, TopicInfo, TopicPrefix, TopicRetention,
-    check_parent_topic_name, check_topic_name, parent_or_own_name,
+    RetentionRule, SUBTOPIC_SEPARATOR, TopicErasure, TopicError, TopicInfo, TopicPrefix, TopicRetention,
+    UNNAMED_TOPIC, check_parent_topic_name, check_topic_name, parent_or_own_name,
 };

@@ -33,6 +33,10 @@ pub enum LimitedResourceKind {
     CheckpointBytes,
     /// Staged transactions that are open, or have failed and are not aborted yet.
     Transactions,
+    /// The anonymous memory of a broker. Its limit is that of the machine, or a lower one of the broker's cgroup.
+    MemoryBytes,
+    /// Retention rules, including the cluster's default.
+    RetentionRules,
 }
 
 impl LimitedResourceKind {
@@ -57,10 +61,17 @@ impl LimitedResourceKind {
                 "`sequor fence list` shows them, and `sequor fence remove` removes one. `sequor consumer delete` \
                  removes a consumer group with its fence"
             }
+            Self::RetentionRules => {
+                "`sequor retention list` shows them, and `sequor retention unset` removes one"
+            }
             Self::Topics => "`sequor topic list` shows them, and `sequor topic delete` removes one",
             Self::CheckpointBytes => {
-                "writes stop at the limit. `sequor trim` shortens the index of the log. `sequor kv del` and then \
-                 `sequor kv compact` remove keys"
+                "writes stop at the limit. `sequor kv retain --size SIZE` shrinks the key history. `sequor kv del` \
+                 and then `sequor kv compact` remove keys. Fewer retained records shorten the index of the log"
+            }
+            Self::MemoryBytes => {
+                "the kernel kills the broker at the limit. Give it more memory, or shrink the key history with \
+                 `sequor kv retain --size SIZE`; see docs/sizing.md"
             }
             Self::Transactions => {
                 "`sequor transaction list` shows them. Each one ends when its owner commits or aborts it"
@@ -84,9 +95,11 @@ impl fmt::Display for LimitedResourceKind {
             Self::Writers => "anonymous producer sessions",
             Self::Names => "producer names",
             Self::Fences => "fenced scopes",
+            Self::RetentionRules => "retention rules",
             Self::Topics => "topics",
             Self::Transactions => "staged transactions",
             Self::CheckpointBytes => "bytes in its checkpoint",
+            Self::MemoryBytes => "bytes of memory",
             Self::IdempotencyKeys => "idempotency keys",
             Self::KeyBytes => "bytes of keys and values",
             Self::BulkDeletions => "pending deletions of more than 1024 keys",

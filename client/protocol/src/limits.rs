@@ -45,6 +45,8 @@ pub const NAME_BYTES_MAX: usize = 255;
 pub const TOPIC_NAME_BYTES_MAX: usize = 255;
 /// Maximum number of subtopics of one topic. One entry creates, alters or deletes all of them.
 pub const SUBTOPICS_MAX: usize = 1023;
+/// Maximum number of retention rules, including the cluster's default. One response lists all of them.
+pub const RETENTION_RULES_MAX: usize = 200;
 /// Maximum number of batches in one branch of a transaction. Each change of the topic starts a new batch.
 pub const TRANSACTION_BATCHES_MAX: usize = 1024;
 /// Maximum number of runs in a staged transaction. A *run* is up to 256 batches or 256 KiB of one producer and topic.
@@ -144,6 +146,8 @@ const _: () = assert!(
     KV_BYTES_MAX + BODY_BYTES_MAX < DELIVERY_BYTES_MAX + BODY_BYTES_MAX,
     "a key-value body fits in the largest frame"
 );
+const _: () =
+    assert!(RETENTION_RULES_MAX * (TOPIC_NAME_BYTES_MAX + 25) < BODY_BYTES_MAX, "all rules fit a frame");
 const _: () = assert!(LIST_NAMES_BYTES_MAX + LIST_MAX * 48 < BODY_BYTES_MAX, "a page of a list fits a frame");
 // A span takes at most 23 bytes while offsets are below 2^49 and epochs below 2^35.
 const _: () =

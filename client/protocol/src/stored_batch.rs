@@ -1,13 +1,13 @@
 //! A batch with its position, as stored in the log and delivered to readers.
 //!
 //! ```text
-//!    0  kind u32             17, or 0x4011 if the batch has a topic
+//!    0  kind u32             17
 //!    4  length u32           of everything after this field
 //!    8  crc u32              CRC-32 of the rest of the prefix
 //!   12  offset u64           in the log
 //!   20  first_unacked u64
 //!   28  previous [16]        where the producer's previous batch is: entry index u64, byte offset u32, size u32
-//!   44  topic id u64         this and the next three fields exist only if the batch has a topic
+//!   44  topic id u64         0 if the batch has no topic
 //!   52  topic offset u64
 //!   60  previous [16]        where the topic's previous batch is
 //!   76  written_ms u64       milliseconds since the Unix epoch
@@ -31,16 +31,11 @@ use super::{
     ops::RpcDescriptor as _,
 };
 
-/// Size in bytes of the prefix before a stored batch without a topic.
-pub const PREFIX_BYTES: usize = 44;
-/// Size in bytes of the prefix before a stored batch with a topic.
-pub const TOPIC_PREFIX_BYTES: usize = 84;
-const _: () =
-    assert!(TOPIC_PREFIX_BYTES + BATCH_BYTES_MAX < DELIVERY_BYTES_MAX, "any batch can be delivered");
-/// The item kind of a batch without a topic. The log also has other kinds of items, which are not delivered.
+/// Size in bytes of the prefix before a stored batch.
+pub const PREFIX_BYTES: usize = 84;
+const _: () = assert!(PREFIX_BYTES + BATCH_BYTES_MAX < DELIVERY_BYTES_MAX, "any batch can be delivered");
+/// The item kind of a batch. The log also has other kinds of items, which are not delivered.
 pub const KIND: u16 = AppendRequest::OPCODE;
-/// The item kind of a batch with a topic.
-pub const TOPIC_KIND: u16 = 0x4000 | KIND;
 /// Size in bytes of the kind and the length.
 const ITEM_HEADER_BYTES: usize = 8;
 /// Byte offset of the fields that the checksum covers.
@@ -49,7 +44,7 @@ const CHECKED_OFFSET: usize = 12;
 /// Returns the size in bytes of a batch with its prefix.
 #[must_use]
 pub fn stored_bytes(batch: &batch::Batch) -> usize {
-    batch.bytes().len() + if batch.topic().is_some() { TOPIC_PREFIX_BYTES } else { PREFIX_BYTES }
+    batch.bytes().len() + PREFIX_BYTES
 }
 
 /// The bytes of a log entry that hold a stored batch, or several adjacent ones. All brokers have the same entries.
@@ -71,9 +66,9 @@ pub struct BatchPosition {
     /// The producer's previous batch, if there is one. It may have been deleted.
     #[serde(skip)]
     pub previous: Option<BatchLocation>,
-    /// The position in the batch's topic, if it has one.
-    #[serde(flatten)]
-    pub topic: Option<TopicPosition>,
+    /// The position in the batch's topic, which may be the [unnamed one](crate::UNNAMED_TOPIC).
+    #[serde(flatten, skip_serializing_if = "TopicPosition::is_unnamed")]
+    pub topic: TopicPosition,
 }
 
 /// The position of a batch in its topic.
@@ -93,17 +88,17 @@ pub struct TopicPosition {
     pub written_ms: u64,
 }
 
-impl BatchPosition {
-    /// Returns the size in bytes of the prefix that stores this position.
-    #[must_use]
-    pub fn encoded_prefix_len(&self) -> usize {
-        if self.topic.is_some() { TOPIC_PREFIX_BYTES } else { PREFIX_BYTES }
+impl TopicPosition {
+    fn is_unnamed(&self) -> bool {
+        self.id == TopicId::UNNAMED
     }
+}
 
+impl BatchPosition {
     /// Returns the topic offset of the batch's first record, if the batch has a topic.
     #[must_use]
     pub fn topic_offset(&self) -> Option<Offset> {
-        self.topic.map(|topic| topic.offset)
+        (!self.topic.is_unnamed()).then_some(self.topic.offset)
     }
 }
 
@@ -132,19 +127,17 @@ impl StoredBatch {
     /// Panics if the batch is 4 GiB or larger.
     pub fn encode_into(out: &mut BytesMut, position: &BatchPosition, first_unacked: Sequence, batch: &[u8]) {
         let start = out.len();
-        let length = position.encoded_prefix_len() - ITEM_HEADER_BYTES + batch.len();
-        out.put_u32_le(if position.topic.is_some() { TOPIC_KIND } else { KIND }.into());
+        let length = PREFIX_BYTES - ITEM_HEADER_BYTES + batch.len();
+        out.put_u32_le(KIND.into());
         out.put_u32_le(u32::try_from(length).expect("a batch is below 4 GiB"));
         out.put_u32_le(0);
         out.put_u64_le(position.offset.0);
         out.put_u64_le(first_unacked.0);
         put_location(out, position.previous);
-        if let Some(topic) = position.topic {
-            out.put_u64_le(topic.id.0);
-            out.put_u64_le(topic.offset.0);
-            put_location(out, topic.previous);
-            out.put_u64_le(topic.written_ms);
-        }
+        out.put_u64_le(position.topic.id.0);
+        out.put_u64_le(position.topic.offset.0);
+        put_location(out, position.topic.previous);
+        out.put_u64_le(position.topic.written_ms);
 
         let crc = crc32fast::hash(&out[start + CHECKED_OFFSET..]);
         out[start + ITEM_HEADER_BYTES..start + CHECKED_OFFSET].copy_from_slice(&crc.to_le_bytes());
@@ -154,7 +147,7 @@ impl StoredBatch {
     /// Returns the prefix and the batch, as stored in the log.
     #[must_use]
     pub fn to_bytes(&self) -> Bytes {
-        let mut out = BytesMut::with_capacity(TOPIC_PREFIX_BYTES + self.batch.len());
+        let mut out = BytesMut::with_capacity(PREFIX_BYTES + self.batch.len());
         Self::encode_into(&mut out, &self.position, self.first_unacked, &self.batch);
         out.freeze()
     }
@@ -181,7 +174,7 @@ impl StoredBatch {
         let whole = chunk.clone();
         let stored = Self::take_unverified(chunk)?;
         let expected = (&whole[ITEM_HEADER_BYTES..]).get_u32_le();
-        let found = crc32fast::hash(&whole[CHECKED_OFFSET..stored.position.encoded_prefix_len()]);
+        let found = crc32fast::hash(&whole[CHECKED_OFFSET..PREFIX_BYTES]);
         if expected != found {
             return Err(Rejection::BadChecksum { what: InvalidRequestPart::Batch, expected, found });
         }
@@ -195,21 +188,21 @@ impl StoredBatch {
 
         let kind = chunk.get_u32_le();
         let length = chunk.get_u32_le() as usize;
-        if ![KIND.into(), TOPIC_KIND.into()].contains(&kind) {
+        if kind != u32::from(KIND) {
             return Err(Rejection::Unsupported { what: ProtocolFeature::LogItemKind(kind) });
         }
         if length > chunk.len() {
             return Err(MALFORMED);
         }
-        Self::from_body(kind == u32::from(TOPIC_KIND), chunk.split_to(length))
+        Self::from_body(chunk.split_to(length))
     }
 
     /// Decodes the bytes after the kind and the length, without verifying any checksum.
     ///
     /// # Errors
     /// Returns [`Rejection::Malformed`] if `body` is too short for the prefix and a batch header.
-    pub fn from_body(has_topic: bool, mut body: Bytes) -> Result<Self, Rejection> {
-        let prefix_bytes = if has_topic { TOPIC_PREFIX_BYTES } else { PREFIX_BYTES } - ITEM_HEADER_BYTES;
+    pub fn from_body(mut body: Bytes) -> Result<Self, Rejection> {
+        let prefix_bytes = PREFIX_BYTES - ITEM_HEADER_BYTES;
         if body.len() < prefix_bytes + batch::HEADER_BYTES {
             return Err(MALFORMED);
         }
@@ -218,12 +211,12 @@ impl StoredBatch {
         let offset = Offset(fields.get_u64_le());
         let first_unacked = Sequence(fields.get_u64_le());
         let previous = get_location(fields);
-        let topic = has_topic.then(|| TopicPosition {
+        let topic = TopicPosition {
             id: TopicId(fields.get_u64_le()),
             offset: Offset(fields.get_u64_le()),
             previous: get_location(fields),
             written_ms: fields.get_u64_le(),
-        });
+        };
         body.advance(prefix_bytes);
         Ok(Self { position: BatchPosition { offset, previous, topic }, first_unacked, batch: body })
     }
@@ -251,12 +244,7 @@ mod tests {
 
     fn sample_stored_batch(offset: u64, bytes: usize) -> StoredBatch {
         let previous = Some(BatchLocation { index: 3, at: 24, bytes: 200 });
-        let topic = (offset == 2).then_some(TopicPosition {
-            id: TopicId(4),
-            offset: Offset(5),
-            previous,
-            written_ms: 6,
-        });
+        let topic = TopicPosition { id: TopicId(4), offset: Offset(5), previous, written_ms: 6 };
 
         StoredBatch {
             position: BatchPosition { offset: Offset(offset), previous, topic },
@@ -269,7 +257,7 @@ mod tests {
     fn stored_batches_round_trip_through_a_chunk() {
         let all = [sample_stored_batch(1, 64), sample_stored_batch(2, 100), sample_stored_batch(9, 65)];
         let mut chunk: Bytes = all.iter().flat_map(StoredBatch::to_bytes).collect();
-        assert_eq!(chunk.len(), 2 * PREFIX_BYTES + TOPIC_PREFIX_BYTES + 64 + 100 + 65);
+        assert_eq!(chunk.len(), 3 * PREFIX_BYTES + 64 + 100 + 65);
         for expected in all {
             assert_eq!(StoredBatch::take_verified(&mut chunk), Ok(expected));
         }
@@ -278,7 +266,7 @@ mod tests {
 
     #[test]
     fn verification_detects_a_change_to_any_byte_of_the_prefix() {
-        for at in 0..TOPIC_PREFIX_BYTES {
+        for at in 0..PREFIX_BYTES {
             let mut bytes = sample_stored_batch(2, 64).to_bytes().to_vec();
             bytes[at] ^= 1;
             assert!(StoredBatch::take_verified(&mut bytes.into()).is_err(), "byte {at}");
@@ -298,7 +286,7 @@ mod tests {
         let cases = [
             (changed(0, 3), unsupported(ProtocolFeature::LogItemKind(3))),
             (changed(2, 1), unsupported(ProtocolFeature::LogItemKind(1 << 16 | 17))),
-            (changed(4, 101), malformed.clone()),
+            (changed(4, 141), malformed.clone()),
             (changed(4, 15), malformed.clone()),
             (sample_stored_batch(1, 63).to_bytes(), malformed.clone()),
             (valid.slice(..23), malformed),

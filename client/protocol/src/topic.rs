@@ -21,13 +21,16 @@ use crate::{Offset, Rejection, TopicId, limits::TOPIC_NAME_BYTES_MAX};
 /// Separates the name of a subtopic's parent from its suffix.
 pub const SUBTOPIC_SEPARATOR: char = '#';
 
+/// The name under which the brokers keep the records without a topic. This topic always exists.
+pub const UNNAMED_TOPIC: &str = "";
+
 /// How long a topic keeps its records.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum TopicRetention {
-    /// The topic keeps a record as long as the log does.
+    /// The topic has the retention of its longest prefix with a rule, or else the cluster's default.
     #[default]
-    Log,
-    /// The topic keeps its records until one of these limits removes them, whatever the log keeps.
+    Inherited,
+    /// The topic keeps its records until one of these limits removes them.
     Own {
         /// The topic keeps the records that are younger than this many milliseconds of log time.
         age_ms: Option<u64>,
@@ -51,6 +54,25 @@ impl TopicRetention {
     pub fn size_limit_bytes(self) -> Option<u64> {
         if let Self::Own { bytes, .. } = self { bytes } else { None }
     }
+
+    /// Returns whether one of the limits is lower than that of `other`, so that it may remove records that `other`
+    /// keeps. [`TopicRetention::Inherited`] counts as unlimited.
+    #[must_use]
+    pub fn is_shorter_than(self, other: Self) -> bool {
+        let is_lower =
+            |own: Option<u64>, other: Option<u64>| own.unwrap_or(u64::MAX) < other.unwrap_or(u64::MAX);
+        is_lower(self.age_limit_ms(), other.age_limit_ms())
+            || is_lower(self.size_limit_bytes(), other.size_limit_bytes())
+    }
+}
+
+/// The retention that the topics with a name prefix inherit, unless a longer prefix has a rule too.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RetentionRule {
+    /// The prefix, without a `*`. It is empty for the cluster's default.
+    pub prefix: String,
+    /// The retention of each topic and partition. This is never [`TopicRetention::Inherited`].
+    pub retention: TopicRetention,
 }
 
 /// The state of a topic, as reported to clients.
@@ -64,9 +86,13 @@ pub struct TopicInfo {
     pub first: Offset,
     /// The topic offset that the next record will get.
     pub end: Offset,
-    /// How long the topic keeps its records.
+    /// The topic's own setting.
     pub retention: TopicRetention,
-    /// The stored size of the readable batches in bytes. After a trim, it can include up to 256 KiB of trimmed ones.
+    /// How long the topic keeps its records. This is never [`TopicRetention::Inherited`].
+    pub effective_retention: TopicRetention,
+    /// The rule with the longest matching prefix. It applies only while the topic has no retention of its own.
+    pub retention_rule: RetentionRule,
+    /// The stored size of the readable batches in bytes. A partly trimmed batch counts in full.
     pub bytes: u64,
     /// When the newest record was written, in milliseconds since the Unix epoch. `None` if the topic is empty.
     pub last_write_ms: Option<u64>,
@@ -96,12 +122,7 @@ pub enum TopicErasure {
     Done,
     /// The segment will be deleted within about this many milliseconds of log time.
     Within(u64),
-    /// The segment will be deleted when new records have pushed it out of the log's size limit.
-    AfterAppends,
-    /// Never, unless the log is trimmed to this offset. The log has no retention limit.
-    AfterTrim(Offset),
-    /// Never, unless more is removed: most of the trimmed segments are records of topics or values of keys that are
-    /// still kept.
+    /// Not until more is removed: most of the log up to that segment is records or values that are still kept.
     Blocked,
 }
 
@@ -121,8 +142,10 @@ pub enum TopicError {
     IsSubtopic,
     /// The topic has subtopics, and the reader has not said whether it wants their records.
     HasSubtopics,
-    /// A reader of a [`TopicPrefix`] may have missed records that this topic has removed.
+    /// A reader of several topics may have missed records that this topic has removed.
     Trimmed,
+    /// The change would shorten the retention of a topic or of a prefix, and the caller has not allowed that.
+    RetentionShortened,
 }
 
 impl fmt::Display for TopicError {
@@ -137,13 +160,16 @@ impl fmt::Display for TopicError {
             Self::Exists => {
                 f.write_str("already exists with another retention or number of partitions: use `sequor topic alter`")
             }
+            Self::RetentionShortened => f.write_str(
+                "would get a shorter retention, which deletes records. Preview the change, and then confirm it with \
+                 `--yes`, `ShorteningPolicy::Allow` in Rust, or `shorten=True` in Python",
+            ),
             Self::Deleted => f.write_str("was deleted. A new topic with this name starts again at offset 0"),
             Self::IsSubtopic => f.write_str(
                 "has a `#`, which is reserved for partitions. To change a partition, name its whole topic",
             ),
             Self::HasSubtopics => f.write_str(
-                "has several partitions: add `#0`, `#1` and so on to its name to select one. Each needs a consumer \
-                 group of its own. Only a tail can read all, with `#*`",
+                "has several partitions: add `#0`, `#1` and so on to its name to select one, or `#*` to read all",
             ),
             Self::Trimmed => f.write_str(
                 "has removed records that this reader may not have read. Read from the start to get those that remain",
@@ -158,6 +184,19 @@ impl TopicError {
     pub fn into_rejection(self, name: &str) -> Rejection {
         let topic = name[..name.floor_char_boundary(TOPIC_NAME_BYTES_MAX)].to_owned();
         Rejection::Topic { topic, reason: self }
+    }
+}
+
+/// Names a topic in a sentence: ``the topic `orders` ``, or `the log` for the records without a topic.
+pub(crate) fn describe_topic(name: &str, reason: TopicError) -> String {
+    if name == UNNAMED_TOPIC && reason == TopicError::Trimmed {
+        "the log".to_owned()
+    } else if name == UNNAMED_TOPIC && reason == TopicError::RetentionShortened {
+        "the records without a topic".to_owned()
+    } else if name.ends_with('*') && reason == TopicError::RetentionShortened {
+        format!("the topics `{}`", name.escape_debug())
+    } else {
+        format!("the topic `{}`", name.escape_debug())
     }
 }
 
@@ -197,21 +236,18 @@ pub fn check_parent_topic_name(name: &str) -> Result<(), Rejection> {
     Ok(())
 }
 
-/// Selects the records that the topics with a name prefix keep, in the order of the log and with its offsets. They
-/// include records that the log itself has trimmed, and none of deleted topics.
+/// Selects the records that the topics with a name prefix keep, in the order of the log and with its offsets.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct TopicPrefix {
     /// The prefix of the names. `NAME#` also selects the topic `NAME` itself.
     pub prefix: String,
-    /// The reader skips removed records before this log offset. A later one fails it with [`TopicError::Trimmed`].
-    pub skips_removed_before: Offset,
 }
 
 impl TopicPrefix {
     /// Returns whether the topic with this name is selected.
     #[must_use]
     pub fn matches(&self, topic: &str) -> bool {
-        topic.starts_with(&self.prefix) || self.parent_topic() == Some(topic)
+        topic != UNNAMED_TOPIC && topic.starts_with(&self.prefix) || self.parent_topic() == Some(topic)
     }
 
     /// Returns the topic that is selected with all its subtopics, if the prefix is `NAME#`.

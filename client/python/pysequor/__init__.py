@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 from . import _native
 from ._handles import Batch, GroupRecord
 from ._once import Done, OnceOptions, OnceResult, token
-from ._topics import Retention, Topic
+from ._topics import DeletionEstimate, Retention, Topic
 from ._transactions import TransactionSummary
 from .client import (
     Acknowledgement,
@@ -58,6 +58,7 @@ __all__ = [
     "ConnectError",
     "ConsumeResult",
     "DeadLetter",
+    "DeletionEstimate",
     "Done",
     "ElectedProducer",
     "Error",

@@ -8,12 +8,12 @@ from typing import Literal
 from ._handles import to_datetime
 
 Limits = tuple[int | None, int | None] | None
-TopicRow = tuple[str, int, int, Limits, int, int | None]
+TopicRow = tuple[str, int, int, Limits, int, int | None, Limits, str | None]
 
 
 @dataclass(frozen=True, slots=True)
 class Retention:
-    """A topic's own limits. With both, the topic keeps what both keep. Raises `ValueError` unless they are positive."""
+    """A topic's limits. With both, the topic keeps what both keep. Raises `ValueError` unless they are positive."""
 
     age: timedelta | None = None
     """The topic keeps at least the records of this age."""
@@ -25,7 +25,7 @@ class Retention:
             raise ValueError(f"the limits of a retention must be positive: {self}")
 
 
-TopicRetention = Retention | Literal["log", "forever"]
+TopicRetention = Retention | Literal["inherit", "forever"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,30 +37,59 @@ class Topic:
     first: int
     end: int
     retention: TopicRetention
+    """The topic's own setting."""
     bytes: int
     """The stored size of the readable batches. After a trim, it can include up to 256 KiB of trimmed ones."""
     last_write: datetime | None
+    effective_retention: TopicRetention
+    """The retention that applies. It is never "inherit"."""
+    retention_rule: str | None
+    """The pattern of the rule that the topic inherits, or None if it has its own retention."""
+
+
+@dataclass(frozen=True, slots=True)
+class DeletionEstimate:
+    """An upper estimate of what a topic would lose. `topic` is empty for the records without a topic."""
+
+    topic: str
+    records: int
+    bytes: int
+
+
+def to_rule_prefix(pattern: str) -> str:
+    if not pattern.endswith("*"):
+        raise ValueError(f"the pattern {pattern!r} must end with '*'. To change one topic, call alter_topic")
+    return pattern[:-1]
+
+
+def to_rules(rows: list[tuple[str, Limits]]) -> dict[str, TopicRetention]:
+    return {f"{prefix}*": _to_retention(limits) for prefix, limits in rows}
+
+
+def to_estimates(rows: list[tuple[str, int, int]]) -> list[DeletionEstimate]:
+    return [DeletionEstimate(*row) for row in rows]
 
 
 def to_limits(retention: TopicRetention) -> Limits:
     if isinstance(retention, Retention):
         return None if retention.age is None else math.ceil(retention.age / timedelta(milliseconds=1)), retention.bytes
-    if retention not in ("log", "forever"):
-        raise ValueError(f"a retention is 'log', 'forever' or a Retention, not {retention!r}")
-    return None if retention == "log" else (None, None)
+    if retention not in ("inherit", "forever"):
+        raise ValueError(f"a retention is 'inherit', 'forever' or a Retention, not {retention!r}")
+    return None if retention == "inherit" else (None, None)
 
 
 def _to_retention(limits: Limits) -> TopicRetention:
     if limits is None:
-        return "log"
+        return "inherit"
     age_ms, size = limits
     age = None if age_ms is None else timedelta(milliseconds=age_ms)
     return "forever" if limits == (None, None) else Retention(age, size)
 
 
 def to_topic(row: TopicRow) -> Topic:
-    name, first, end, limits, size, written = row
-    return Topic(name, first, end, _to_retention(limits), size, None if written is None else to_datetime(written))
+    name, first, end, own, size, written, effective, rule = row
+    last_write = None if written is None else to_datetime(written)
+    return Topic(name, first, end, _to_retention(own), size, last_write, _to_retention(effective), rule)
 
 
 def to_optional_topic(row: TopicRow | None) -> Topic | None:

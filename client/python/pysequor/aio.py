@@ -23,7 +23,18 @@ from ._loop import wait as _wait
 from ._once import MISSING, CheckAnswer, OnceCall, OnceOptions, OnceResult, to_resolution
 from ._steps import check_callable
 from ._threads import ThreadScope
-from ._topics import Topic, TopicRetention, to_limits, to_optional_topic, to_topic, to_topics
+from ._topics import (
+    DeletionEstimate,
+    Topic,
+    TopicRetention,
+    to_estimates,
+    to_limits,
+    to_optional_topic,
+    to_rule_prefix,
+    to_rules,
+    to_topic,
+    to_topics,
+)
 from ._transactions import TransactionBase, TransactionSummary, to_transactions
 from .errors import Closed, LockHeld, NotWritten
 from .values import (
@@ -239,7 +250,7 @@ class Client(ClientBase, _Closeable):
         """Returns the end offset of the log or of a topic: the offset that the next committed record will get."""
         return _wait(self._connection.native.end(topic), int, self)
 
-    def create_topic(self, name: str, retention: TopicRetention = "log") -> Pending[Topic]:
+    def create_topic(self, name: str, retention: TopicRetention = "inherit") -> Pending[Topic]:
         """Creates a topic, unless it exists with this retention. Raises `Conflict` if it has another one.
 
         A name has 1 to 255 bytes, without spaces, control characters or `*`: any other raises `ValueError`. Raises
@@ -247,12 +258,33 @@ class Client(ClientBase, _Closeable):
         """
         return _wait(self._connection.native.create_topic(name, to_limits(retention)), to_topic)
 
-    def alter_topic(self, name: str, retention: TopicRetention) -> Pending[Topic]:
-        """Replaces a topic's retention. Raises `Conflict` if the topic does not exist.
+    def alter_topic(self, name: str, retention: TopicRetention, *, shorten: bool = False) -> Pending[Topic]:
+        """Replaces a topic's retention. The empty name selects the records without a topic.
 
+        Raises `Conflict` if the topic does not exist, or if its retention would become shorter without `shorten=True`.
         Records that the new retention does not keep are removed, even if a consumer group has not processed them.
         """
-        return _wait(self._connection.native.alter_topic(name, to_limits(retention)), to_topic)
+        return _wait(self._connection.native.alter_topic(name, to_limits(retention), shorten), to_topic)
+
+    def set_retention_rule(self, pattern: str, retention: TopicRetention, *, shorten: bool = False) -> Pending[None]:
+        """Sets the retention that topics such as "account/*" inherit. "*" is the default, and "inherit" removes a rule.
+
+        Raises `Conflict` if the retention would become shorter without `shorten=True`, `ValueError` for an invalid
+        pattern, and `NotWritten` if the cluster has 200 other rules.
+        """
+        call = self._connection.native.set_retention_rule(to_rule_prefix(pattern), to_limits(retention), shorten)
+        return _wait(call, discard)
+
+    def retention_rules(self) -> Pending[dict[str, TopicRetention]]:
+        """Returns the retention of each pattern that has a rule. "*" is the cluster's default."""
+        return _wait(self._connection.native.retention_rules(), to_rules, self)
+
+    def preview_retention(self, pattern: str, retention: TopicRetention) -> Pending[list[DeletionEstimate]]:
+        """Estimates what a new retention of a topic, or of a pattern such as "account/*", would delete now.
+
+        Raises `Conflict` if the topic does not exist, and `ValueError` if the name is invalid.
+        """
+        return _wait(self._connection.native.preview_retention(pattern, to_limits(retention)), to_estimates, self)
 
     def topic(self, name: str) -> Pending[Topic | None]:
         """Describes a topic, or returns None if it does not exist. Raises `ValueError` if the name is invalid."""
@@ -284,6 +316,7 @@ class Client(ClientBase, _Closeable):
         producer: str | None = None,
         keys: Data | None = None,
         follow: bool = True,
+        skip_trimmed: bool = False,
     ) -> "_TailContext":
         """Reads the log from the offset `start`, or from its first record.
 
@@ -291,10 +324,14 @@ class Client(ClientBase, _Closeable):
 
         `producer` selects the records of one producer, or of a name prefix if it ends with `*`. `keys` selects the
         records whose key has this prefix. With `follow=False`, iteration stops at the current end offset.
+
+        A tail fails if records are removed before it has read them. With `skip_trimmed`, a tail of the log or of a
+        prefix such as `account/*` continues with the remaining records.
         """
 
         async def opening() -> Tail:
-            native = await _wait(self._connection.native.tail(start, (producer, keys, topic), follow), identity)
+            call = self._connection.native.tail(start, (producer, keys, topic), follow, skip_trimmed)
+            native = await _wait(call, identity)
             return Tail(self, "the tail", native, follow)
 
         return _TailContext(opening)

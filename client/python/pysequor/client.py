@@ -15,7 +15,18 @@ from ._election import ElectedProducerBase, ElectionCall
 from ._handles import READ_BATCH_RECORDS, Batch, GroupRecord
 from ._once import MISSING, CheckAnswer, OnceCall, OnceOptions, OnceResult, to_resolution
 from ._steps import check_callable
-from ._topics import Topic, TopicRetention, to_limits, to_optional_topic, to_topic, to_topics
+from ._topics import (
+    DeletionEstimate,
+    Topic,
+    TopicRetention,
+    to_estimates,
+    to_limits,
+    to_optional_topic,
+    to_rule_prefix,
+    to_rules,
+    to_topic,
+    to_topics,
+)
 from ._transactions import TransactionBase, TransactionSummary, to_transactions
 from ._wait import drive, wait
 from ._wait import wait_for_result as _wait
@@ -188,7 +199,7 @@ class Client(ClientBase, _Closeable):
         """Returns the end offset of the log or of a topic: the offset that the next committed record will get."""
         return int(_wait(self._connection.native.end(topic)))
 
-    def create_topic(self, name: str, retention: TopicRetention = "log") -> Topic:
+    def create_topic(self, name: str, retention: TopicRetention = "inherit") -> Topic:
         """Creates a topic, unless it exists with this retention. Raises `Conflict` if it has another one.
 
         A name has 1 to 255 bytes, without spaces, control characters or `*`: any other raises `ValueError`. Raises
@@ -196,12 +207,32 @@ class Client(ClientBase, _Closeable):
         """
         return to_topic(_wait(self._connection.native.create_topic(name, to_limits(retention))))
 
-    def alter_topic(self, name: str, retention: TopicRetention) -> Topic:
-        """Replaces a topic's retention. Raises `Conflict` if the topic does not exist.
+    def alter_topic(self, name: str, retention: TopicRetention, *, shorten: bool = False) -> Topic:
+        """Replaces a topic's retention. The empty name selects the records without a topic.
 
+        Raises `Conflict` if the topic does not exist, or if its retention would become shorter without `shorten=True`.
         Records that the new retention does not keep are removed, even if a consumer group has not processed them.
         """
-        return to_topic(_wait(self._connection.native.alter_topic(name, to_limits(retention))))
+        return to_topic(_wait(self._connection.native.alter_topic(name, to_limits(retention), shorten)))
+
+    def set_retention_rule(self, pattern: str, retention: TopicRetention, *, shorten: bool = False) -> None:
+        """Sets the retention that topics such as "account/*" inherit. "*" is the default, and "inherit" removes a rule.
+
+        Raises `Conflict` if the retention would become shorter without `shorten=True`, `ValueError` for an invalid
+        pattern, and `NotWritten` if the cluster has 200 other rules.
+        """
+        _wait(self._connection.native.set_retention_rule(to_rule_prefix(pattern), to_limits(retention), shorten))
+
+    def retention_rules(self) -> dict[str, TopicRetention]:
+        """Returns the retention of each pattern that has a rule. "*" is the cluster's default."""
+        return to_rules(_wait(self._connection.native.retention_rules()))
+
+    def preview_retention(self, pattern: str, retention: TopicRetention) -> list[DeletionEstimate]:
+        """Estimates what a new retention of a topic, or of a pattern such as "account/*", would delete now.
+
+        Raises `Conflict` if the topic does not exist, and `ValueError` if the name is invalid.
+        """
+        return to_estimates(_wait(self._connection.native.preview_retention(pattern, to_limits(retention))))
 
     def topic(self, name: str) -> Topic | None:
         """Describes a topic, or returns None if it does not exist. Raises `ValueError` if the name is invalid."""
@@ -231,6 +262,7 @@ class Client(ClientBase, _Closeable):
         producer: str | None = None,
         keys: Data | None = None,
         follow: bool = True,
+        skip_trimmed: bool = False,
     ) -> "Tail":
         """Reads the log from the offset `start`, or from its first record.
 
@@ -238,8 +270,11 @@ class Client(ClientBase, _Closeable):
 
         `producer` selects the records of one producer, or of a name prefix if it ends with `*`. `keys` selects the
         records whose key has this prefix. With `follow=False`, iteration stops at the current end offset.
+
+        A tail fails if records are removed before it has read them. With `skip_trimmed`, a tail of the log or of a
+        prefix such as `account/*` continues with the remaining records.
         """
-        native = _wait(self._connection.native.tail(start, (producer, keys, topic), follow))
+        native = _wait(self._connection.native.tail(start, (producer, keys, topic), follow, skip_trimmed))
         return Tail(self, "the tail", native, follow)
 
     def group(

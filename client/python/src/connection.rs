@@ -11,7 +11,7 @@ use std::{
 use pyo3::{exceptions::PyValueError, prelude::*};
 use sequor_client::{
     CasBackoff, CasResult, Client, CompressionCodec, Config, ConsumerBuilder, KeyRange, RangeQuery,
-    UnprocessedPolicy, WatchQuery,
+    RemovalId, UnprocessedPolicy, WatchQuery,
     protocol::{FenceScope, Offset, RecordFilter, Revision},
 };
 use sequor_jobs::{JobsExt, TaskResolution, TaskUpdateError};
@@ -261,13 +261,25 @@ impl Connection {
         })
     }
 
-    fn tail(&self, start: Option<u64>, filter: ReadFilter, follow: bool) -> PyResult<Call> {
+    fn tail(
+        &self,
+        start: Option<u64>,
+        filter: ReadFilter,
+        follow: bool,
+        skip_trimmed: bool,
+    ) -> PyResult<Call> {
         let (producer, keys, topic) = filter;
         let filter = RecordFilter {
+            last_skipped_removal: if skip_trimmed { RemovalId::ALL } else { RemovalId::NONE },
             producer,
             keys: keys.map(|keys| keys.0),
             ..topic.as_deref().map(RecordFilter::topic).unwrap_or_default()
         };
+        if skip_trimmed && filter.topic.is_some() {
+            return Err(pyo3::exceptions::PyValueError::new_err(
+                "`skip_trimmed` needs the whole log or a prefix. For one topic, omit `start`",
+            ));
+        }
         self.0.spawn_cancellable(|_, runtime| async move {
             let client = runtime.client.client().await?;
             let log = client.bounds(topic.as_deref()).await.map_err(BindingError::from_read)?;
@@ -302,11 +314,42 @@ impl Connection {
         })
     }
 
-    fn alter_topic(&self, name: String, retention: RetentionTuple) -> PyResult<Call> {
+    fn alter_topic(&self, name: String, retention: RetentionTuple, shorten: bool) -> PyResult<Call> {
+        let shortening = topic::to_shortening_policy(shorten);
         self.0.spawn_write(|_, runtime| async move {
             let client = runtime.client.client().await?;
-            let altered = client.topics().set_retention(&name, to_retention(retention)).await;
+            let altered = client.topics().set_retention(&name, to_retention(retention), shortening).await;
             altered.map(to_topic_tuple).map_err(topic::from_change)
+        })
+    }
+
+    fn set_retention_rule(&self, prefix: String, retention: RetentionTuple, shorten: bool) -> PyResult<Call> {
+        let shortening = topic::to_shortening_policy(shorten);
+        self.0.spawn_write(|_, runtime| async move {
+            let client = runtime.client.client().await?;
+            let set = client.topics().set_retention_rule(&prefix, to_retention(retention), shortening).await;
+            set.map_err(topic::from_change)
+        })
+    }
+
+    fn retention_rules(&self) -> PyResult<Call> {
+        self.0.spawn_cancellable(|_, runtime| async move {
+            let client = runtime.client.client().await?;
+            let rules = client.topics().retention_rules().await.map_err(topic::from_describe)?;
+            Ok(rules
+                .into_iter()
+                .map(|it| (it.prefix, topic::to_retention_tuple(it.retention)))
+                .collect::<Vec<_>>())
+        })
+    }
+
+    fn preview_retention(&self, pattern: &str, retention: RetentionTuple) -> PyResult<Call> {
+        let scope = topic::to_retention_scope(pattern);
+        self.0.spawn_cancellable(|_, runtime| async move {
+            let client = runtime.client.client().await?;
+            let preview = client.topics().preview_retention(&scope, to_retention(retention)).await;
+            let deletions = preview.map_err(topic::from_describe)?.deletions;
+            Ok(deletions.into_iter().map(|it| (it.topic, it.records, it.bytes)).collect::<Vec<_>>())
         })
     }
 

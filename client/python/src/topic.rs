@@ -3,27 +3,44 @@
 use std::error::Error;
 
 use sequor_client::{
-    CallError, ConsumerError, TopicRetention,
+    CallError, ConsumerError, RetentionScope, ShorteningPolicy, TopicRetention,
     protocol::{Rejection, TopicError, TopicInfo},
 };
 
 use crate::error::{BindingError, ExceptionKind, rejection};
 
-/// A topic's own limits: the age in milliseconds, and the size in bytes. `None` is the log's retention.
+/// A topic's own limits: the age in milliseconds, and the size in bytes. `None` inherits them.
 pub(crate) type RetentionTuple = Option<(Option<u64>, Option<u64>)>;
 
 pub(crate) fn to_retention(limits: RetentionTuple) -> TopicRetention {
-    limits.map_or(TopicRetention::Log, |(age_ms, bytes)| TopicRetention::Own { age_ms, bytes })
+    limits.map_or(TopicRetention::Inherited, |(age_ms, bytes)| TopicRetention::Own { age_ms, bytes })
 }
 
-/// The fields of a `pysequor.Topic`: name, first offset, end offset, retention, bytes, time of the last write.
-type TopicTuple = (String, u64, u64, RetentionTuple, u64, Option<u64>);
+pub(crate) fn to_retention_tuple(retention: TopicRetention) -> RetentionTuple {
+    (retention != TopicRetention::Inherited).then(|| (retention.age_limit_ms(), retention.size_limit_bytes()))
+}
+
+pub(crate) fn to_shortening_policy(shorten: bool) -> ShorteningPolicy {
+    if shorten { ShorteningPolicy::Allow } else { ShorteningPolicy::Reject }
+}
+
+/// Converts the name of a topic, or a prefix followed by `*`.
+pub(crate) fn to_retention_scope(pattern: &str) -> RetentionScope {
+    match pattern.strip_suffix('*') {
+        Some(prefix) => RetentionScope::Prefix(prefix.to_owned()),
+        None => RetentionScope::Topic(pattern.to_owned()),
+    }
+}
+
+/// The fields of a `pysequor.Topic`: name, first offset, end offset, own retention, bytes, time of the last write,
+/// effective retention, and the pattern of the rule that applies.
+type TopicTuple = (String, u64, u64, RetentionTuple, u64, Option<u64>, RetentionTuple, Option<String>);
 
 pub(crate) fn to_topic_tuple(topic: TopicInfo) -> TopicTuple {
-    let retention = topic.retention;
-    let limits =
-        (retention != TopicRetention::Log).then(|| (retention.age_limit_ms(), retention.size_limit_bytes()));
-    (topic.display_name(), topic.first.0, topic.end.0, limits, topic.bytes, topic.last_write_ms)
+    let own = to_retention_tuple(topic.retention);
+    let effective = to_retention_tuple(topic.effective_retention);
+    let rule = own.is_none().then(|| format!("{}*", topic.retention_rule.prefix));
+    (topic.display_name(), topic.first.0, topic.end.0, own, topic.bytes, topic.last_write_ms, effective, rule)
 }
 
 /// Converts an error that the topic's name or state has caused.

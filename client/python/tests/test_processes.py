@@ -11,14 +11,14 @@ import pysequor as sequor
 def test_exit_flushes_pending_records_and_releases_locks(start, client, name):
     start("""
         client.lock(name, ttl=3600)
-        client.group(name, ttl=3600)
+        client.group(name, keys=name, ttl=3600)
         producer = client.producer(name)
         for number in range(20_000):
             producer.send(f"{number:01000}")
     """).end()
     assert list(map(int, texts(client, name))) == list(range(20_000))
     client.lock(name, wait=0)
-    client.group(name)
+    client.group(name, keys=name)
 
 
 def test_unretrieved_write_error_causes_a_nonzero_exit_code(start):
@@ -110,7 +110,7 @@ def test_forked_child_reads_no_stale_settings_and_retries_after_an_outage(start,
 
 def test_forked_child_cannot_use_or_close_the_parents_handles(start, client, name):
     printed = start("""
-        with client.lock(name) as held, client.producer(name) as producer, client.group(name) as group:
+        with client.lock(name) as held, client.producer(name) as producer, client.group(name, keys=name) as group:
             if (child := os.fork()) == 0:
                 for use in lambda: producer.send("child"), lambda: list(group), lambda: held.put(name, "child"):
                     try:

@@ -12,14 +12,30 @@ WEEK = sequor.Retention(age=timedelta(days=7), bytes=10**9)
 
 def test_topic_is_created_once_altered_and_deleted(client, name):
     assert client.topic(name) is None
-    assert client.create_topic(name, WEEK) == client.create_topic(name, WEEK) == sequor.Topic(name, 0, 0, WEEK, 0, None)
+    created = sequor.Topic(name, 0, 0, WEEK, 0, None, WEEK, None)
+    assert client.create_topic(name, WEEK) == client.create_topic(name, WEEK) == created
     with pytest.raises(sequor.Conflict, match="another retention"):
         client.create_topic(name)
-    assert [client.alter_topic(name, it).retention for it in ("forever", "log")] == ["forever", "log"]
+    assert [client.alter_topic(name, it).retention for it in ("forever", "inherit")] == ["forever", "inherit"]
     assert client.topics(name) == [client.topic(name)]
     assert [client.delete_topic(name), client.delete_topic(name)] == [True, False]
     with pytest.raises(sequor.Conflict, match="does not exist"):
-        client.alter_topic(name, "log")
+        client.alter_topic(name, "inherit")
+
+
+def test_shorter_retention_is_previewed_and_needs_confirmation(client, name):
+    pattern = f"{name}/*"
+    topic = f"{name}/1"
+    client.append(sequor.Record("a", topic=topic))
+    for scope, change in (pattern, client.set_retention_rule), (topic, client.alter_topic):
+        estimate = sequor.DeletionEstimate(topic, 1, client.topic(topic).bytes)
+        assert client.preview_retention(scope, sequor.Retention(bytes=1)) == [estimate]
+        with pytest.raises(sequor.Conflict, match="shorten=True"):
+            change(scope, WEEK)
+
+    client.set_retention_rule(pattern, WEEK, shorten=True)
+    assert client.retention_rules()[pattern] == client.topic(topic).effective_retention == WEEK
+    assert client.topic(topic).retention_rule == pattern
 
 
 def test_consumer_group_protects_its_topic(client, name):
@@ -36,6 +52,7 @@ def test_invalid_arguments_raise_value_error(client, name):
     for call in (
         lambda: client.create_topic("a b"),
         lambda: client.topic("*"),
+        lambda: client.set_retention_rule(name, "forever"),
         lambda: client.create_topic(name, "7d"),
         lambda: client.trim_topic(name, 0, unprocessed="skip"),
         lambda: sequor.Retention(bytes=0),
@@ -50,7 +67,10 @@ def test_asyncio_client_manages_topics(cluster, name):
             await client.create_topic(name, "forever")
             await client.append(sequor.Record("a", topic=name))
             assert await client.trim_topic(name, 1) == 1
-            topic = await client.alter_topic(name, WEEK)
+            await client.set_retention_rule(f"{name}*", "inherit")
+            assert (await client.retention_rules())["*"] == "forever"
+            assert await client.preview_retention(name, WEEK) == []
+            topic = await client.alter_topic(name, WEEK, shorten=True)
             assert (topic.first, topic.end, topic.retention) == (1, 1, WEEK)
             assert await client.topics(name) == [await client.topic(name)]
             assert await client.delete_topic(name)
@@ -70,3 +90,17 @@ def test_group_can_skip_trimmed_records(client, name):
     offsets = []
     client.consume(name, lambda record: offsets.append(record.offset), topic=name, follow=False, skip_trimmed=True)
     assert offsets == [2]
+
+
+def test_readers_of_a_prefix_skip_earlier_removals(client, name):
+    for value in "aba":
+        client.append(sequor.Record(value, topic=f"{name}/{value}"))
+    client.trim_topic(f"{name}/b", 1, unprocessed="delete")
+    prefix = f"{name}/*"
+    with pytest.raises(sequor.Error, match="removed"):
+        list(client.tail(0, topic=prefix, follow=False))
+    assert [it.text for it in client.tail(0, topic=prefix, follow=False, skip_trimmed=True)] == ["a", "a"]
+
+    values = []
+    client.consume(name, lambda record: values.append(record.text), topic=prefix, follow=False)
+    assert values == ["a", "a"]

@@ -51,9 +51,9 @@ pub enum BackupError {
     /// The brokers have deleted entries that the backup had not copied yet. Its hold on the log exceeded the size
     /// limit, or expired while the client was disconnected or suspended.
     #[error(
-        "the brokers have deleted log entry {index}, which the backup still needs. They keep trimmed entries for a \
+        "the brokers have deleted log entry {index}, which the backup still needs. They keep old entries for a \
          backup only until their log has doubled, while the backup stays connected, and while their disks have room. \
-         Start a new backup with a faster destination or at a time with fewer writes, or raise `keep_bytes`"
+         Start a new backup with a faster destination or at a time with fewer writes, or enlarge the volumes"
     )]
     LogTrimmed {
         /// The index of the first entry that the backup lacks.

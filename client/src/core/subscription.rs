@@ -163,7 +163,7 @@ impl Subscription {
             }
         }
 
-        if validity.is_ok() && !self.filter.matches_all() && delivery.next >= self.position {
+        if validity.is_ok() && !self.filter.is_gapless() && delivery.next >= self.position {
             // The broker filtered out all other records before `delivery.next`.
             self.position = delivery.next;
         } else if validity.is_ok() && !batches.is_empty() && delivery.next != self.position {
@@ -187,7 +187,7 @@ impl Subscription {
         let batch = decode_batch(batch).map_err(|reason| DeliveryError::Unreadable(first_offset, reason))?;
         let unexpected = DeliveryError::UnexpectedOffset(first_offset);
         if let Some(topic) = &self.filter.topic {
-            let id = position.topic.map(|topic| topic.id).filter(|_| batch.topic() == Some(topic));
+            let id = Some(position.topic.id).filter(|_| batch.topic() == Some(topic));
             if id.is_none_or(|id| *self.topic_id.get_or_insert(id) != id) {
                 return Err(unexpected);
             }
@@ -199,7 +199,7 @@ impl Subscription {
 
         let records_to_skip = match self.position.0.checked_sub(first_offset.0) {
             Some(records_to_skip) => records_to_skip,
-            None if !self.filter.matches_all() => 0,
+            None if !self.filter.is_gapless() => 0,
             None => return Err(unexpected),
         };
 

@@ -5,7 +5,7 @@ use crate::protocol::{
     batch::{BatchBuilder, BatchPushError, HEADER_BYTES, Record},
     encoding::encoded_size,
     limits::TRANSACTION_BATCHES_MAX,
-    stored_batch::TOPIC_PREFIX_BYTES,
+    stored_batch::PREFIX_BYTES,
 };
 
 /// A transaction: compares, and the ops and records to apply atomically, depending on their result.
@@ -46,10 +46,9 @@ impl BranchBuilder {
     }
 
     fn estimated_bytes(&self) -> usize {
-        let batches: usize =
-            self.batches.iter().map(|batch| TOPIC_PREFIX_BYTES + batch.uncompressed_bytes()).sum();
+        let batches: usize = self.batches.iter().map(|batch| PREFIX_BYTES + batch.uncompressed_bytes()).sum();
         // The limit of a transaction allows for the prefix of one batch.
-        encoded_size(&self.ops) + batches.saturating_sub(TOPIC_PREFIX_BYTES).max(HEADER_BYTES)
+        encoded_size(&self.ops) + batches.saturating_sub(PREFIX_BYTES).max(HEADER_BYTES)
     }
 }
 

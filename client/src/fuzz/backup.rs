@@ -74,7 +74,14 @@ pub fn backup_seed() -> Vec<u8> {
     let metadata = BackupMetadata {
         cluster: ClusterId([7; 16]),
         started_ms: 1_800_000_000_000,
-        extent: LogBounds { first, end, revision, timeline: Timeline([0x11; 16]), topic_id: None },
+        extent: LogBounds {
+            first,
+            end,
+            revision,
+            timeline: Timeline([0x11; 16]),
+            topic_id: None,
+            last_removal: Default::default(),
+        },
         log_time_ms: 60_000,
         log_bytes: 1000,
         state_bytes: 5,

@@ -579,14 +579,17 @@ impl Consumer {
         let earlier = self.uncommitted.delivered_before(end.min(self.lag_counted_from));
         let position = self.uncommitted.first_delivered_from(end).unwrap_or(end).max(self.group.position);
         let mut group = ConsumerGroupState { position, ..self.group.clone() };
+        group.last_skipped_removal = group.last_skipped_removal.max(self.tail.last_skipped_removal());
         group.processed.earlier += earlier as u64;
         group.processed.later += (done - earlier) as u64;
 
+        let has_skipped = self.group.position < self.tail.resumed_at()
+            || self.group.last_skipped_removal < group.last_skipped_removal;
         // Reset the failure counters only if a record was processed, not if the position merely moved past skipped
         // records.
         if done > 0 {
             ConsumerGroupState { failures: 0, consecutive_dead_letters: 0, last_error: None, ..group }
-        } else if self.group.position < self.tail.resumed_at() && self.group.position < position {
+        } else if has_skipped && self.group.position < position {
             // The record that has failed is trimmed.
             ConsumerGroupState { failures: 0, ..group }
         } else {
@@ -632,7 +635,7 @@ impl Consumer {
     ///
     /// Returns [`ConsumerError::Superseded`] if this member is no longer active or the position was moved, and
     /// [`ConsumerError::Write`] if the write fails or its outcome is unknown. Returns [`ConsumerError::Tail`] if the
-    /// record cannot be read from the log, for example because it was trimmed. Fails like
+    /// record cannot be read from the log, and [`ConsumerError::Trimmed`] if it was trimmed. Fails like
     /// [`Consumer::commit_with`] if it is not the first record that was delivered and is not committed.
     pub async fn dead_letter(
         &mut self,
@@ -646,12 +649,8 @@ impl Consumer {
             None if self.uncommitted.is_retrying() => return Err(ConsumerError::NotDelivered(offset)),
             None => {
                 self.uncommitted.check_is_next(&self.group, offset, 0)?;
-                let source = self.group.filter.without_record_conditions();
-                let record = match self.client.tail_filtered(offset, source).await?.recv().await {
-                    Err(error) if error.trimmed_before().is_some() && self.tail.skips_trimmed() => {
-                        return self.skip_trimmed_failure(offset).await;
-                    }
-                    read => read?,
+                let Some(record) = self.client.groups().read_record(&self.group, offset).await? else {
+                    return self.skip_trimmed_failure(offset).await;
                 };
                 let consecutive_dead_letters = self.group.consecutive_dead_letters.saturating_add(1);
                 (
@@ -671,8 +670,17 @@ impl Consumer {
         Ok(())
     }
 
-    /// Commits a failed record that was trimmed before it could be stored as a dead letter.
+    /// Commits a failed record that was trimmed before it could be stored as a dead letter, if the member may skip it.
     async fn skip_trimmed_failure(&mut self, offset: Offset) -> Result<(), ConsumerError> {
+        if !self.tail.skips_trimmed() {
+            let group = self.group.parent_or_own_name().to_owned();
+            return Err(ConsumerError::Trimmed {
+                group,
+                records: 1,
+                is_counted: true,
+                offsets: offset..offset.plus(1),
+            });
+        }
         self.write_group_if_unchanged(self.group_advanced_to(offset.plus(1)), Vec::new()).await?;
         self.tail.record_missed_dead_letter(&self.group.name, offset);
         Ok(())

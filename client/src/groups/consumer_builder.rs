@@ -25,7 +25,7 @@ use crate::{
     locks::lock::{Lock, LockBuilder},
     protocol::{
         Compare, CompareOp, ConsumerGroupState, FenceScope, GroupLag, KeyRange, Offset, Op, RecordFilter,
-        TopicError, TopicInfo, check_topic_name, partition,
+        RemovalId, TopicError, TopicInfo, check_topic_name,
     },
     stored::{StoredValue as _, groups::ApplicationState, is_valid_object_name},
     warning::warn_visibly,
@@ -90,13 +90,12 @@ impl ConsumerBuilder {
     /// Consumes this topic instead of the whole log. The group's offsets are then the topic's. A group cannot change
     /// its topic, and a topic cannot be deleted while a group reads it.
     ///
-    /// A topic with several partitions needs a group for each: name them `NAME#0`, `NAME#1` and so on.
+    /// `NAME#0` selects one partition. `NAME#*` selects all of them, and `account/*` all topics with a prefix: such a
+    /// group has the log's order and offsets. See [`RecordFilter::topic`].
     #[doc(alias = "subscribe")]
     pub fn topic(mut self, name: impl Into<String>) -> Self {
-        let name = name.into();
-        let stored = partition::stored_name(&name);
-        self.filter.omits_subtopics = stored != name;
-        self.filter.topic = Some(stored.to_owned());
+        let RecordFilter { topic, omits_subtopics, topic_prefix, .. } = RecordFilter::topic(name);
+        self.filter = RecordFilter { topic, omits_subtopics, topic_prefix, ..self.filter };
         self
     }
 
@@ -177,7 +176,7 @@ impl ConsumerBuilder {
         &self,
         known: GroupExistence,
     ) -> Result<Consumer, ConsumerError> {
-        self.filter.topic.as_deref().map_or(Ok(()), check_topic_name).map_err(CallError::Rejected)?;
+        self.check_topic_name()?;
         let group = ConsumerGroupState { name: self.group.clone(), ..ConsumerGroupState::default() };
         // Fail early if the group is incompatible, rather than after waiting for the lock. A read error is ignored,
         // because acquiring the lock waits until the cluster is reachable.
@@ -210,6 +209,13 @@ impl ConsumerBuilder {
                 joined => return joined,
             }
         }
+    }
+
+    /// Validates the name of the topic or the prefix.
+    pub(crate) fn check_topic_name(&self) -> Result<(), CallError> {
+        let prefix = self.filter.topic_prefix.as_ref().map(|topics| topics.prefix.as_str());
+        let name = self.filter.topic.as_deref().or(prefix.filter(|prefix| !prefix.is_empty()));
+        name.map_or(Ok(()), check_topic_name).map_err(CallError::Rejected)
     }
 
     /// Fails before a group is stored that would read only the first partition of its topic. The brokers check that
@@ -262,7 +268,7 @@ impl ConsumerBuilder {
         }
 
         // The position of a group has no meaning in another topic.
-        let may_change = self.may_change_filter && existing.filter.topic == self.filter.topic;
+        let may_change = self.may_change_filter && existing.filter.has_same_topics(&self.filter);
         if !may_change && existing.filter != self.filter {
             return Err(ConsumerError::FilterMismatch(existing.filter.clone().into()));
         }
@@ -320,20 +326,24 @@ impl ConsumerBuilder {
 
         let position = match &existing {
             Some(existing) if existing.filter == new.filter => None,
-            Some(existing) => Some(existing.position),
+            Some(existing) => Some((existing.position, existing.last_skipped_removal)),
             // Only the first member to join sets the group's position, so `from_end` has no effect for later members.
-            None => Some(
-                client
-                    .bounds(new.filter.topic.as_deref())
-                    .await
-                    .map(|log| if self.from_end { log.end } else { log.first })?,
-            ),
+            None => {
+                let log = client.bounds(new.filter.topic_selector().as_deref()).await?;
+                Some((if self.from_end { log.end } else { log.first }, log.last_removal))
+            }
         };
 
         let mut lag = match position {
-            Some(position) => {
-                cas_group_position(&client, &lock, existing.as_ref(), (&new, position), starts_at_first)
-                    .await?
+            Some((position, removal)) => {
+                cas_group_position(
+                    &client,
+                    &lock,
+                    existing.as_ref(),
+                    (&new, position, removal),
+                    starts_at_first,
+                )
+                .await?
             }
             None => client.groups().lag(&new).await?,
         };
@@ -349,10 +359,17 @@ impl ConsumerBuilder {
         let missed_records = trim_policy.skip_or_fail(&client, &lag).await?;
 
         // Skip ahead to the first offset at which the log can have a record for the group.
-        let from = lag.first_unprocessed.max(lag.first);
-        let tail = client.tail_filtered(from, new.filter.clone()).await?;
+        let from = lag.first_remaining();
+        let tail = client.tail_filtered(from, new.tail_filter(lag.last_removal)).await?;
         if missed_records > 0 {
-            lag = cas_group_position(&client, &lock, Some(&lag.group), (&new, from), starts_at_first).await?;
+            lag = cas_group_position(
+                &client,
+                &lock,
+                Some(&lag.group),
+                (&new, from, lag.last_removal),
+                starts_at_first,
+            )
+            .await?;
         }
 
         let state = state.as_ref().map(ApplicationState::decode).transpose()?.map(|state| state.0);
@@ -367,11 +384,14 @@ async fn cas_group_position(
     client: &Client,
     lock: &Lock,
     existing: Option<&ConsumerGroupState>,
-    (group, position): (&ConsumerGroupState, Offset),
+    (group, position, last_skipped_removal): (&ConsumerGroupState, Offset, RemovalId),
     starts_at_first: bool,
 ) -> Result<GroupLag, ConsumerError> {
     let absent = Compare::Version(KeyRange::One(group.storage_key()), CompareOp::Equal, 0);
-    let put = Op::put(group.storage_key(), group.reset_to(position, client.wall_clock_ms()).encode());
+    let put = Op::put(
+        group.storage_key(),
+        group.reset_to(position, last_skipped_removal, client.wall_clock_ms()).encode(),
+    );
     let txn = Transaction::new().when(existing.map_or(absent, ConsumerGroupState::unchanged)).then(put);
     if lock.kv().transact(txn).await?.failed_compare.is_some() {
         return Err(ConsumerError::Superseded);

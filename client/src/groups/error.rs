@@ -67,6 +67,12 @@ pub enum ConsumerError {
     /// records.
     #[error("nothing was trimmed: {}", describe_unprocessed(.0))]
     Unprocessed(Vec<UnprocessedRecords>),
+    /// A seek would delete the dead letter at this offset, whose record cannot be read again. The group was not moved.
+    #[error(
+        "the group was not moved: its dead letter at offset {0} is the only copy of a removed record. Retry or \
+         discard it first"
+    )]
+    DeadLetterIsOnlyCopy(Offset),
     /// The group name is empty or too long, or contains a control character.
     #[error("a consumer group name must have 1 to {GROUP_NAME_BYTES_MAX} bytes and no control characters")]
     InvalidName,
@@ -206,6 +212,11 @@ impl ConsumerError {
     /// Returns the error for a group that has [missed](crate::Groups::count_trimmed_unprocessed) `records` records.
     pub(crate) fn from_trimmed_records(lag: &GroupLag, records: u64) -> Self {
         let group = lag.group.parent_or_own_name().to_owned();
-        Self::Trimmed { group, records, is_counted: lag.is_exact, offsets: lag.first_unprocessed..lag.first }
+        Self::Trimmed {
+            group,
+            records,
+            is_counted: lag.is_exact,
+            offsets: lag.first_unprocessed..lag.removed_end,
+        }
     }
 }

@@ -15,7 +15,8 @@ use crate::{
     locks::lock::LockError,
     protocol::{
         Compare, CompareOp, ConsumerGroupState, FenceScope, GroupLag, HashPartition, KeyRange, LogBounds,
-        Offset, Op, ProcessedRecordCounts, RangeQuery, RecordFilter, Rejection, RetireRequest, stored::kinds,
+        Offset, Op, ProcessedRecordCounts, RangeQuery, RecordFilter, Rejection, RemovalId, RetireRequest,
+        stored::kinds,
     },
     records::tail_record::TailRecord,
     stored::{
@@ -26,8 +27,9 @@ use crate::{
 
 /// Builds the compares and ops that update a stored group.
 pub(crate) trait GroupExt: Sized {
-    /// Returns this group moved to `position` at the time `moved_ms`, with its counters reset.
-    fn reset_to(&self, position: Offset, moved_ms: i64) -> Self;
+    /// Returns this group moved to `position` at the time `moved_ms`, with its counters reset. It skips the
+    /// removals up to `last_skipped_removal`.
+    fn reset_to(&self, position: Offset, last_skipped_removal: RemovalId, moved_ms: i64) -> Self;
 
     /// Returns a compare that holds if the stored group equals this one.
     fn unchanged(&self) -> Compare;
@@ -45,9 +47,10 @@ pub(crate) trait GroupExt: Sized {
 }
 
 impl GroupExt for ConsumerGroupState {
-    fn reset_to(&self, position: Offset, moved_ms: i64) -> Self {
+    fn reset_to(&self, position: Offset, last_skipped_removal: RemovalId, moved_ms: i64) -> Self {
         Self {
             position,
+            last_skipped_removal,
             is_reset: true,
             starts_at_first: false,
             processed: ProcessedRecordCounts::default(),
@@ -152,7 +155,7 @@ impl Groups<'_> {
             return Ok(None);
         }
 
-        let mut tail = self.client.tail_filtered(from, group.filter.clone()).await?;
+        let mut tail = self.client.tail_filtered(from, group.tail_filter(RemovalId::ALL)).await?;
         while let Some(record) = tail.next_before(log.end).await? {
             if !provenance_headers::is_skipped_by(
                 &provenance_headers::provenance_groups(&record.headers),
@@ -164,35 +167,72 @@ impl Groups<'_> {
         Ok(None)
     }
 
+    /// Reads the record at an offset of a group. Returns `None` if the record is removed.
+    pub(super) async fn read_record(
+        self,
+        group: &ConsumerGroupState,
+        offset: Offset,
+    ) -> Result<Option<TailRecord>, TailError> {
+        let filter = group.tail_filter(RemovalId::ALL).without_record_conditions();
+        match self.client.tail_filtered(offset, filter).await?.next_before(offset.plus(1)).await {
+            Err(error) if error.is_trimmed() => Ok(None),
+            read => read,
+        }
+    }
+
+    /// Checks that the records of a group's dead letters from an offset on can be read again.
+    async fn check_dead_letters_are_retained(
+        self,
+        group: &ConsumerGroupState,
+        mut from: Offset,
+    ) -> Result<(), ConsumerError> {
+        loop {
+            let letters = self.client.dead_letters().list(&group.name, from).await?;
+            if letters.is_empty() {
+                return Ok(());
+            }
+            for letter in letters {
+                let offset = letter.record.offset;
+                self.read_record(group, offset).await?.ok_or(ConsumerError::DeadLetterIsOnlyCopy(offset))?;
+                from = offset.plus(1);
+            }
+        }
+    }
+
     /// Moves a group and all of its partitions to an offset. The brokers reject the next commit of an active member,
     /// which then has to join again. The group processes all records from that offset on, including its dead letters.
-    /// Returns `false` if the group does not exist.
+    /// A group of several topics skips what they have removed so far. Returns `false` if the group does not exist.
     ///
     /// # Errors
     ///
+    /// - [`ConsumerError::DeadLetterIsOnlyCopy`] if the record of one of those dead letters is removed.
     /// - [`ConsumerError::Call`] with [`Rejection::OffsetOutOfRange`] if `position` was trimmed or is beyond the end
     ///   offset. The group was not moved.
     /// - [`ConsumerError::Call`] or [`ConsumerError::Kv`] if a request is rejected or times out, or if the stored group
     ///   cannot be decoded. After a timeout, the group may have been moved.
     pub async fn seek(self, group: &str, position: Offset) -> Result<bool, ConsumerError> {
         let all = self.partitions(group).await?;
-        let Some(topic) = all.first().map(|group| group.filter.topic.clone()) else { return Ok(false) };
+        let Some(ConsumerGroupState { filter, .. }) = all.first() else { return Ok(false) };
         // A position beyond the end would skip future records. A trimmed position would delete dead letters whose
         // records cannot be read again.
-        let LogBounds { first, end, .. } = self.client.bounds(topic.as_deref()).await?;
+        let LogBounds { first, end, last_removal, .. } =
+            self.client.bounds(filter.topic_selector().as_deref()).await?;
         if !(first..=end).contains(&position) {
             return Err(CallError::Rejected(Rejection::OffsetOutOfRange {
                 requested: position,
                 first,
                 end,
-                topic,
+                topic: filter.topic.clone(),
             })
             .into());
         }
 
         let mut seek = Transaction::new();
         for stored in &all {
-            let moved = stored.reset_to(position, self.client.wall_clock_ms());
+            if filter.topic.is_none() && last_removal != RemovalId::NONE {
+                self.check_dead_letters_are_retained(stored, position).await?;
+            }
+            let moved = stored.reset_to(position, last_removal, self.client.wall_clock_ms());
             seek = seek.when(stored.exists()).then(Op::put(moved.storage_key(), moved.encode()));
             seek = delete_dead_letters_from(&stored.name, position).into_iter().fold(seek, Transaction::then);
         }
@@ -204,7 +244,7 @@ impl Groups<'_> {
         Ok(true)
     }
 
-    /// Moves a group that has [missed](Self::count_trimmed_unprocessed) trimmed records to the first record of the log,
+    /// Moves a group that has [missed](Self::count_trimmed_unprocessed) trimmed records to its first remaining record,
     /// so that it can continue. Partitions that missed nothing keep their position, so no record is processed twice.
     /// The next member also skips the records that are trimmed until it starts, and logs a warning about them.
     ///
@@ -220,10 +260,11 @@ impl Groups<'_> {
         let missed = self.count_trimmed_unprocessed(&lags).await?;
         let moved: Vec<_> = lags.into_iter().zip(missed).filter(|(_, missed)| *missed > 0).collect();
         let mut skip = Transaction::new();
-        for (GroupLag { group, first, .. }, _) in &moved {
+        for (lag, _) in &moved {
+            let group = &lag.group;
             let placed = ConsumerGroupState {
                 starts_at_first: true,
-                ..group.reset_to(*first, self.client.wall_clock_ms())
+                ..group.reset_to(lag.first_remaining(), lag.last_removal, self.client.wall_clock_ms())
             };
             skip = skip.when(group.unchanged()).then(Op::put(group.storage_key(), placed.encode()));
         }

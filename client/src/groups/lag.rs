@@ -5,8 +5,8 @@
 //!
 //! - A group starts before the end of the log, or is moved. The brokers have not counted the existing records for it,
 //!   so the client counts them and stores the count.
-//! - The log is trimmed past a group's position. The number of missed records is the group's lag minus its records that
-//!   remain in the log.
+//! - One of its topics has removed records after a group's position. The number of missed records is the group's lag
+//!   minus its records that remain. If the lag is only an upper bound, a tail over those offsets decides instead.
 
 use std::{collections::BTreeMap, ops::Range, time::Duration};
 
@@ -20,7 +20,7 @@ use crate::{
     keys::kv::KvError,
     protocol::{
         ConsumerGroupState, FilterSet, GroupLag, InitialBacklogCount, KeyRange, ListGroupsRequest, Offset,
-        Op, RecordFilter, stored::kinds,
+        Op, RecordFilter, RemovalId, stored::kinds,
     },
     stored::StoredValue as _,
 };
@@ -42,13 +42,20 @@ pub(crate) enum LagCountMode {
     NewGroup,
 }
 
+/// Whether a scan of several topics reports the removals that a group does not skip.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum RemovalPolicy {
+    Report,
+    Skip,
+}
+
 /// The result of scanning a range of the log for a group's records.
 #[derive(Clone, Copy, Debug, Default)]
 struct ScanResult {
     record_count: u64,
     first_offset: Option<Offset>,
-    /// Whether the start of the range was trimmed. The other fields then cover only the remainder.
-    is_start_trimmed: bool,
+    /// Whether records in the range may be removed. For a topic, the other fields then cover the remainder.
+    is_trimmed: bool,
 }
 
 impl Groups<'_> {
@@ -116,7 +123,7 @@ impl Groups<'_> {
     }
 
     /// Replaces each lag that is only an [upper bound](GroupLag::is_exact) with an exact count, and stores the counts
-    /// on the brokers. Scans the log once for all groups. A group whose position was trimmed cannot be counted.
+    /// on the brokers. Scans the log once for all groups. A group that may have lost records cannot be counted.
     ///
     /// # Errors
     ///
@@ -133,21 +140,24 @@ impl Groups<'_> {
         mode: LagCountMode,
     ) -> Result<(), ConsumerError> {
         let is_new = mode == LagCountMode::NewGroup;
-        let can_count = |lag: &&mut GroupLag| !lag.is_exact && (is_new || lag.group.position >= lag.first);
+        let can_count = |lag: &&mut GroupLag| {
+            !lag.is_exact
+                && (is_new || lag.group.filter.topic.is_none() || lag.first_unprocessed >= lag.first)
+        };
         let lags: Vec<_> = lags.iter_mut().filter(can_count).collect();
-        let ranges: Vec<_> = lags.iter().map(|lag| (&lag.group, lag.group.position..lag.since)).collect();
-        let Some(found) = self.scan_group_records(&ranges, mode).await? else { return Ok(()) };
+        let ranges: Vec<_> = lags.iter().map(|lag| (&lag.group, lag.first_unprocessed..lag.since)).collect();
+        let removals = if is_new { RemovalPolicy::Skip } else { RemovalPolicy::Report };
+        let Some(found) = self.scan_group_records(&ranges, mode, removals).await? else { return Ok(()) };
 
         let mut counts = Vec::new();
-        for (lag, found) in lags.into_iter().zip(found).filter(|(_, found)| is_new || !found.is_start_trimmed)
-        {
+        for (lag, found) in lags.into_iter().zip(found).filter(|(_, found)| is_new || !found.is_trimmed) {
             let records = lag.group.processed.earlier + found.record_count;
             let open = found.first_offset.unwrap_or(lag.since);
             let backlog =
                 InitialBacklogCount { reset_revision: lag.reset_revision, records, first_unprocessed: open };
             let put = Op::put(kinds::GROUP_BACKLOG.key(&lag.group.name), backlog.encode());
             counts.push((lag.group.exists(), put));
-            let later = lag.records - (lag.since.0 - lag.group.position.0);
+            let later = lag.records - (lag.since.0 - lag.first_unprocessed.0);
             lag.records = found.record_count + later;
             lag.first_unprocessed = open;
             lag.is_exact = true;
@@ -173,16 +183,25 @@ impl Groups<'_> {
         let needs_scan =
             |lag: &GroupLag| lag.may_have_missed_records() && lag.is_exact && !lag.group.reads_every_offset();
         let left = |lag: &GroupLag| {
-            if needs_scan(lag) { lag.first..lag.until } else { lag.first..lag.first }
+            if needs_scan(lag) { lag.first_remaining()..lag.until } else { lag.first..lag.first }
         };
         let ranges: Vec<_> = lags.iter().map(|lag| (&lag.group, left(lag))).collect();
-        let found =
-            self.scan_group_records(&ranges, LagCountMode::Full).await?.expect("a full scan never gives up");
+        let found = self.scan_group_records(&ranges, LagCountMode::Full, RemovalPolicy::Skip).await?;
 
-        let missed = |(lag, left): (&GroupLag, ScanResult)| {
-            lag.records.saturating_sub(left.record_count).min(lag.missed_records_max())
-        };
-        Ok(lags.iter().zip(found).map(missed).collect())
+        let mut all = Vec::new();
+        for (lag, left) in lags.iter().zip(found.expect("a full scan never gives up")) {
+            let missed = lag.records.saturating_sub(left.record_count).min(lag.missed_records_max());
+            let is_estimate = missed > 0 && !lag.is_exact && lag.group.filter.topic.is_none();
+            all.push(if is_estimate && self.is_backlog_intact(lag).await? { 0 } else { missed });
+        }
+        Ok(all)
+    }
+
+    /// Returns whether a tail with the group's filter passes all removed records without an error.
+    async fn is_backlog_intact(self, lag: &GroupLag) -> Result<bool, ConsumerError> {
+        let ranges = [(&lag.group, lag.first_unprocessed..lag.removed_end.min(lag.until))];
+        let found = self.scan_group_records(&ranges, LagCountMode::Full, RemovalPolicy::Report).await?;
+        Ok(found.is_some_and(|found| !found[0].is_trimmed))
     }
 
     /// Scans each group's range of offsets for its records. Returns `None` if the time limit ends a scan.
@@ -190,25 +209,35 @@ impl Groups<'_> {
         self,
         ranges: &[(&ConsumerGroupState, Range<Offset>)],
         mode: LagCountMode,
+        removals: RemovalPolicy,
     ) -> Result<Option<Vec<ScanResult>>, ConsumerError> {
         let mut by_topic = BTreeMap::<_, (Vec<_>, Vec<_>)>::new();
         for (index, range) in ranges.iter().enumerate() {
-            by_topic.entry(&range.0.filter.topic).or_default().extend([(index, range.clone())]);
+            let ConsumerGroupState { filter, last_skipped_removal, .. } = range.0;
+            let reports = removals == RemovalPolicy::Report && filter.topic.is_none();
+            let skipped = if reports { *last_skipped_removal } else { RemovalId::ALL };
+            by_topic
+                .entry((&filter.topic, &filter.topic_prefix, skipped))
+                .or_default()
+                .extend([(index, range.clone())]);
         }
 
         let mut all = vec![ScanResult::default(); ranges.len()];
-        for (indexes, ranges) in by_topic.into_values() {
-            let Some(found) = self.scan_groups_of_one_source(&ranges, mode).await? else { return Ok(None) };
+        for ((.., skipped), (indexes, ranges)) in by_topic {
+            let Some(found) = self.scan_groups_of_one_source(&ranges, mode, skipped).await? else {
+                return Ok(None);
+            };
             indexes.into_iter().zip(found).for_each(|(index, found)| all[index] = found);
         }
         Ok(Some(all))
     }
 
-    /// Like [`Groups::scan_group_records`], for groups that all read the same topic, or all read the log.
+    /// Like [`Groups::scan_group_records`], for groups that read the same topics, and skip the same removals.
     async fn scan_groups_of_one_source(
         self,
         ranges: &[(&ConsumerGroupState, Range<Offset>)],
         mode: LagCountMode,
+        skipped: RemovalId,
     ) -> Result<Option<Vec<ScanResult>>, ConsumerError> {
         let mut all = vec![ScanResult::default(); ranges.len()];
         let wanted = || ranges.iter().filter(|(_, range)| !range.is_empty());
@@ -216,7 +245,7 @@ impl Groups<'_> {
         let until = wanted().map(|(_, range)| range.end).max();
         let (Some(from), Some(until)) = (from, until) else { return Ok(Some(all)) };
 
-        let filter = wanted().next().map(|(group, _)| group.filter.clone()).unwrap_or_default();
+        let filter = wanted().next().map(|(group, _)| group.tail_filter(skipped)).unwrap_or_default();
         let filter = wanted().fold(filter, |filter, (group, _)| covering_filter(filter, &group.filter));
         let filter_set = FilterSet::new(ranges.iter().map(|(group, _)| &group.filter));
         let mut tail = self.client.tail_filtered(from, filter.clone()).await?;
@@ -235,12 +264,17 @@ impl Groups<'_> {
             {
                 Ok(Ok(Some(batch))) => batch,
                 Ok(Ok(None)) => return Ok(Some(all)),
+                Ok(Err(error)) if !error.is_trimmed() => return Err(error.into()),
                 Ok(Err(error)) => {
-                    let first = error.trimmed_before().ok_or(error)?;
+                    // The groups whose ranges start later may be unaffected.
+                    let later_starts =
+                        wanted().map(|(_, range)| range.start).filter(|start| *start > tail.position());
+                    let first_of_topic = error.trimmed_before().filter(|_| filter.topic.is_some());
+                    let first = first_of_topic.or(later_starts.min()).unwrap_or(until);
                     let is_trimmed =
                         |range: &Range<Offset>| range.start < first && range.end > tail.position();
                     for (found, _) in all.iter_mut().zip(ranges).filter(|(_, (_, range))| is_trimmed(range)) {
-                        *found = ScanResult { is_start_trimmed: true, ..ScanResult::default() };
+                        *found = ScanResult { is_trimmed: true, ..ScanResult::default() };
                     }
                     tail = self.client.tail_filtered(first, filter.clone()).await?;
                     continue;
@@ -267,7 +301,7 @@ impl Groups<'_> {
 }
 
 /// Returns a filter that matches at least all records that either filter matches. Both have the same topic.
-fn covering_filter(one: RecordFilter, other: &RecordFilter) -> RecordFilter {
+pub(super) fn covering_filter(one: RecordFilter, other: &RecordFilter) -> RecordFilter {
     RecordFilter {
         producer: one.producer.filter(|it| Some(it) == other.producer.as_ref()),
         keys: one.keys.filter(|it| Some(it) == other.keys.as_ref()),

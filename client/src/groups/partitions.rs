@@ -86,6 +86,7 @@ impl ConsumerBuilder {
         if partitions.get() > PARTITIONS_MAX {
             return Err(ConsumerError::TooManyPartitions);
         }
+        self.check_topic_name()?;
         self.check_topic_is_whole().await?;
 
         let group = ConsumerGroupState {
@@ -160,7 +161,7 @@ impl ConsumerBuilder {
             let stored = kv.get(group.storage_key()).await?;
             let existing = stored.as_ref().map(ConsumerGroupState::decode).transpose()?;
             let before = client.groups().partitions(&group.name).await?;
-            let log = client.bounds(self.filter.topic.as_deref()).await?;
+            let log = client.bounds(self.filter.topic_selector().as_deref()).await?;
             let position = match &existing {
                 // The group was deleted while this member waited. Recreating it would process every record again.
                 None if existed => return Err(ConsumerError::Superseded),
@@ -200,11 +201,14 @@ impl ConsumerBuilder {
 
             let is_new = existing.is_none() && !self.from_end;
             for new in new {
-                let own = before.iter().find(|before| before.name == new.name).map(|before| before.position);
-                let position = position.or(own).unwrap_or(log.first);
+                let own = before.iter().find(|before| before.name == new.name);
+                let (position, removal) = match (position, own) {
+                    (None, Some(own)) => (own.position, own.last_skipped_removal),
+                    _ => (position.unwrap_or(log.first), log.last_removal),
+                };
                 let new = ConsumerGroupState {
                     starts_at_first: is_new,
-                    ..new.reset_to(position, client.wall_clock_ms())
+                    ..new.reset_to(position, removal, client.wall_clock_ms())
                 };
                 txn = txn.then(Op::put(new.storage_key(), new.encode()));
             }

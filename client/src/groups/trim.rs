@@ -1,22 +1,22 @@
 //! Trimming the log or a topic, and finding the records that consumer groups would lose by it.
 
-use std::{fmt, time::Duration};
+use std::{fmt, ops::Range, time::Duration};
 
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::{
     ClusterAdmin, Groups, Topics,
     error::CallError,
-    groups::error::ConsumerError,
+    groups::{error::ConsumerError, lag::covering_filter},
     protocol::{
-        ConsumerGroupState, GetEndRequest, GroupLag, LogBounds, Offset, OffsetSpec, RecordFilter, Rejection,
-        TopicChange, TopicError, TopicRetention, TrimRequest, partition,
+        ConsumerGroupState, FilterSet, GetEndRequest, GroupLag, LogBounds, Offset, OffsetSpec, RecordFilter,
+        Rejection, RemovalId, TopicChange, TopicError, TrimRequest, UNNAMED_TOPIC, partition,
     },
 };
 
 /// Timeout for the log scan that finds the first unprocessed record of a group.
 const SCAN_TIMEOUT: Duration = Duration::from_secs(3);
-/// How often a trim asks whether the topics with the log's retention have been trimmed.
+/// How often a trim asks whether the leader has deleted the records.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// What [`ClusterAdmin::trim_log_with`] does with records that a consumer group has not processed.
@@ -46,12 +46,25 @@ pub struct TrimResult {
 pub struct UnprocessedRecords {
     /// The group, or one of its partitions.
     pub group: ConsumerGroupState,
-    /// Lower bound of the records' offsets. They are topic offsets if the group reads a topic.
+    /// Lower bound of the records' offsets. They are topic offsets if the group reads a topic, or if a topic is
+    /// trimmed.
     pub first_offset: Offset,
     /// Number of records.
     pub record_count: u64,
     /// Whether `record_count` is exact. Otherwise it is an upper bound.
     pub is_count_exact: bool,
+}
+
+impl UnprocessedRecords {
+    /// Returns an upper bound for those of the records that are at these offsets.
+    fn bounded_by(&self, offsets: Range<Offset>) -> Self {
+        Self {
+            group: self.group.clone(),
+            first_offset: offsets.start,
+            record_count: self.record_count.min(offsets.end.0 - offsets.start.0),
+            is_count_exact: false,
+        }
+    }
 }
 
 impl fmt::Display for UnprocessedRecords {
@@ -75,9 +88,9 @@ impl fmt::Display for UnprocessedRecords {
 }
 
 impl ClusterAdmin<'_> {
-    /// Deletes the records before an offset, so that the brokers can reclaim disk space. Returns the first readable
-    /// offset. Offsets do not change, and retries of trimmed records are still deduplicated. The call is idempotent.
-    /// Topics with their own retention keep their records, which can then be read only by topic.
+    /// Deletes the records without a topic before a log offset, and lets the brokers reclaim their disk space at once.
+    /// Returns the offset up to which they are deleted. Offsets do not change, and retries of trimmed records are still
+    /// deduplicated. The call is idempotent. Topics keep their records: see [`Topics::trim`].
     ///
     /// # Errors
     ///
@@ -113,22 +126,20 @@ impl ClusterAdmin<'_> {
             .into());
         }
 
-        let mut cuts = Vec::new();
-        for lag in self.client.groups().lags().await? {
-            let cut = match &lag.group.filter.topic {
-                None => Some(before),
-                Some(topic) if lag.records > 0 => self.topic_offset_for_log_trim(topic, before).await?,
-                Some(_) => None,
-            };
-            cuts.extend(cut.map(|cut| (lag, cut)));
-        }
-
-        let unprocessed = self.client.groups().unprocessed_per_group(cuts).await?;
+        let lags = self.client.groups().lags().await?.into_iter();
+        let cuts = lags
+            .filter(|lag| lag.group.filter.selects_topic(UNNAMED_TOPIC))
+            .map(|lag| (lag, before))
+            .collect();
+        let lagging = self.client.groups().unprocessed_per_group(cuts).await?;
+        let narrowed = self.client.groups().narrow_to_topic(&lagging, None, before).await;
+        let mut unprocessed = narrowed.unwrap_or(lagging);
+        unprocessed.sort_by_key(|records| records.first_offset);
         let before = match policy {
             UnprocessedPolicy::Reject if !unprocessed.is_empty() => {
                 return Err(ConsumerError::Unprocessed(unprocessed));
             }
-            UnprocessedPolicy::Keep => self.min_unprocessed_log_offset(&unprocessed).await?.unwrap_or(before),
+            UnprocessedPolicy::Keep => unprocessed.first().map_or(before, |oldest| oldest.first_offset),
             UnprocessedPolicy::Reject | UnprocessedPolicy::Delete => before,
         };
 
@@ -136,7 +147,8 @@ impl ClusterAdmin<'_> {
         let mut deadline = Instant::now() + self.client.config().request_timeout;
         while first < before {
             sleep(POLL_INTERVAL).await;
-            if std::mem::replace(&mut first, self.client.end().await?.first) < first {
+            let progress = self.client.call(TrimRequest { before, reclaim_now: false }).await?;
+            if std::mem::replace(&mut first, progress.first) < first {
                 deadline = Instant::now() + self.client.config().request_timeout;
             } else if Instant::now() > deadline {
                 return Err(CallError::Unknown { last: None, source: None }.into());
@@ -144,51 +156,11 @@ impl ClusterAdmin<'_> {
         }
         Ok(TrimResult { first, unprocessed })
     }
-
-    /// Returns the topic offset at which a trim of the log cuts a topic, or `None` if the topic has its own retention.
-    async fn topic_offset_for_log_trim(
-        self,
-        topic: &str,
-        before: Offset,
-    ) -> Result<Option<Offset>, CallError> {
-        if self.client.topics().get(topic).await?.is_none_or(|topic| topic.retention != TopicRetention::Log) {
-            return Ok(None);
-        }
-        Ok(Some(
-            self.client
-                .call(GetEndRequest { at: OffsetSpec::Offset(before), topic: Some(topic.to_owned()) })
-                .await?
-                .end,
-        ))
-    }
-
-    /// Returns the lowest log offset of these records.
-    async fn min_unprocessed_log_offset(
-        self,
-        all: &[UnprocessedRecords],
-    ) -> Result<Option<Offset>, ConsumerError> {
-        let mut offsets = Vec::new();
-        for unprocessed in all {
-            offsets.push(match &unprocessed.group.filter.topic {
-                Some(topic) => {
-                    let filter = RecordFilter::stored_topic(topic);
-                    self.client
-                        .tail_filtered(unprocessed.first_offset, filter)
-                        .await?
-                        .recv()
-                        .await?
-                        .log_offset()
-                }
-                None => unprocessed.first_offset,
-            });
-        }
-        Ok(offsets.into_iter().min())
-    }
 }
 
 impl Topics<'_> {
-    /// Removes a topic's records before one of its offsets, with a policy for those that a consumer group of the topic
-    /// has not processed. Readers of the whole log still get the records until the log is trimmed.
+    /// Removes a topic's records before one of its offsets, with a policy for those that a consumer group has not
+    /// processed. That includes the groups of a prefix and of the whole log.
     ///
     /// # Errors
     ///
@@ -218,16 +190,24 @@ impl Topics<'_> {
             .into());
         }
 
-        let lags = self
-            .client
-            .groups()
-            .lags()
-            .await?
-            .into_iter()
-            .filter(|lag| lag.group.filter.topic.as_deref() == Some(name));
+        let groups = self.client.groups();
+        let lags = groups.lags().await?.into_iter().filter(|lag| lag.group.filter.selects_topic(name));
+        let cuts = lags.map(|lag| {
+            let cut = if lag.group.filter.topic.is_some() { before } else { lag.until };
+            (lag, cut)
+        });
+        let lagging = groups.unprocessed_per_group(cuts.collect()).await?;
+        let (mut unprocessed, others): (Vec<_>, Vec<_>) =
+            lagging.into_iter().partition(|records| records.group.filter.topic.is_some());
+        if before > topic.first {
+            let narrowed = groups.narrow_to_topic(&others, Some(name), before).await;
+            unprocessed.extend(
+                narrowed
+                    .unwrap_or_else(|| others.iter().map(|it| it.bounded_by(topic.first..before)).collect()),
+            );
+        }
 
-        let unprocessed =
-            self.client.groups().unprocessed_per_group(lags.map(|lag| (lag, before)).collect()).await?;
+        unprocessed.sort_by_key(|records| records.first_offset);
         let before = match (policy, unprocessed.first()) {
             (UnprocessedPolicy::Reject, Some(_)) => return Err(ConsumerError::Unprocessed(unprocessed)),
             (UnprocessedPolicy::Keep, Some(oldest)) => oldest.first_offset,
@@ -239,7 +219,75 @@ impl Topics<'_> {
 }
 
 impl Groups<'_> {
-    /// Returns the unprocessed records of each group before the offset that comes with it, the lowest offset first.
+    /// Reduces the unprocessed records of groups of several topics to those that a trim removes: the records of `topic`
+    /// before its offset `end`, or those without a topic before that log offset. Returns `None` if the scan fails.
+    async fn narrow_to_topic(
+        self,
+        lagging: &[UnprocessedRecords],
+        topic: Option<&str>,
+        end: Offset,
+    ) -> Option<Vec<UnprocessedRecords>> {
+        let Some(oldest) = lagging.iter().min_by_key(|records| records.first_offset) else {
+            return Some(Vec::new());
+        };
+        let filters = || lagging.iter().map(|records| &records.group.filter);
+        let filter_set = FilterSet::new(filters());
+        let (from, filter) = match topic {
+            Some(name) => {
+                let request = GetEndRequest {
+                    at: OffsetSpec::Offset(oldest.first_offset),
+                    topic: Some(name.to_owned()),
+                };
+                (self.client.call(request).await.ok()?.end, RecordFilter::stored_topic(name))
+            }
+            None => (
+                oldest.first_offset,
+                filters().fold(oldest.group.tail_filter(RemovalId::ALL), covering_filter),
+            ),
+        };
+
+        let mut tail = self.client.tail_filtered(from, filter).await.ok()?;
+        let mut found = vec![(end, 0); lagging.len()];
+        let started = Instant::now();
+        // One record is enough to block a trim, so the exact counts have a time limit.
+        while started.elapsed() < SCAN_TIMEOUT || found.iter().all(|(_, count)| *count == 0) {
+            let next = timeout(self.client.config().request_timeout, tail.next_batch_before(end));
+            let Some(batch) = next.await.ok()?.ok()? else { break };
+            if batch.batch.topic() != topic {
+                continue;
+            }
+
+            // The matches have log offsets.
+            let shift = topic.map_or(0, |_| batch.position.offset.0 - batch.position.topic.offset.0);
+            for (index, matches) in filter_set.match_batch(&batch.producer, &batch.batch, &batch.position) {
+                let UnprocessedRecords { group, first_offset, .. } = &lagging[index];
+                let (first, count) = &mut found[index];
+                let unprocessed = matches.offsets_for_group(group).filter(|offset| offset >= first_offset);
+                for offset in unprocessed.map(|offset| Offset(offset.0 - shift)) {
+                    if (batch.first_offset..batch.end_offset()).contains(&offset) {
+                        *first = offset.min(*first);
+                        *count += 1;
+                    }
+                }
+            }
+        }
+
+        let narrowed = lagging.iter().zip(found).map(|(all, (first_offset, record_count))| {
+            if tail.position() < end {
+                all.bounded_by(first_offset.min(tail.position())..end)
+            } else {
+                UnprocessedRecords {
+                    group: all.group.clone(),
+                    first_offset,
+                    record_count,
+                    is_count_exact: true,
+                }
+            }
+        });
+        Some(narrowed.filter(|records| records.record_count > 0).collect())
+    }
+
+    /// Returns the unprocessed records of each group before the offset that comes with it.
     async fn unprocessed_per_group(
         self,
         cuts: Vec<(GroupLag, Offset)>,
@@ -248,8 +296,8 @@ impl Groups<'_> {
             cuts.into_iter().filter(|(lag, cut)| lag.first_unprocessed < *cut).unzip();
         // Count the records before trimming: afterwards, it is impossible to tell which groups they matched.
         match self.count_exact_lags(&mut lags).await {
-            // Storing the counts fails on a full disk. The trim must still proceed.
-            Err(ConsumerError::Kv(error)) => {
+            // Storing the counts fails on a full disk, and an ACL may forbid the scan. The trim must still proceed.
+            Err(error @ (ConsumerError::Kv(_) | ConsumerError::Tail(_))) => {
                 tracing::warn!(%error, "some consumer groups may report this trim as lost records");
             }
             counted => counted?,
@@ -265,8 +313,6 @@ impl Groups<'_> {
                 lagging.extend(self.unprocessed_before(&lag, before).await);
             }
         }
-
-        lagging.sort_by_key(|unprocessed| unprocessed.first_offset);
         Ok(lagging)
     }
 

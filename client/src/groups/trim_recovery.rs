@@ -1,4 +1,8 @@
-//! What a group member does when the log or its topic is trimmed past the offset that it reads.
+//! What a group member does when its tail reports removed records.
+//!
+//! The tail of a group of several topics also fails for records that the group does not need, such as its own output.
+//! The member then verifies that nothing is missing, and opens a tail that skips those removals. The stored group skips
+//! a removal only if the member has reported a loss for it: the others may still concern uncommitted records.
 
 use std::task::{Context, Poll, ready};
 
@@ -9,7 +13,7 @@ use crate::{
     client::Client,
     error::TailError,
     groups::error::ConsumerError,
-    protocol::{ConsumerGroupState, GroupLag, Offset},
+    protocol::{ConsumerGroupState, GroupLag, Offset, RemovalId},
     records::{tail::Tail, tail_record::TailRecord},
     warning::warn_visibly,
 };
@@ -30,15 +34,15 @@ pub(crate) enum TrimPolicy {
 }
 
 impl TrimPolicy {
-    fn may_skip_to(self, first: Offset) -> bool {
+    fn may_skip_to(self, removed_end: Offset) -> bool {
         match self {
             Self::Fail => false,
-            Self::FindFirstRecord { end_at_join } => first <= end_at_join,
+            Self::FindFirstRecord { end_at_join } => removed_end <= end_at_join,
             Self::Skip => true,
         }
     }
 
-    /// Returns the number of records that the group skips to reach `lag.first`, and logs them.
+    /// Returns the number of removed records that the group skips, and logs them.
     ///
     /// # Errors
     ///
@@ -47,7 +51,7 @@ impl TrimPolicy {
         if !lag.may_have_missed_records() {
             return Ok(0);
         }
-        if !self.may_skip_to(lag.first) {
+        if !self.may_skip_to(lag.removed_end) {
             return match client.groups().count_trimmed_unprocessed(std::slice::from_ref(lag)).await?[0] {
                 0 => Ok(0),
                 missed => Err(ConsumerError::from_trimmed_records(lag, missed)),
@@ -61,7 +65,7 @@ impl TrimPolicy {
             target: TRIMMED_TARGET,
             "consumer group {} continues at offset {}: {}",
             lag.group.name,
-            lag.first,
+            lag.first_remaining(),
             ConsumerError::from_trimmed_records(&estimate, missed)
         );
         Ok(missed)
@@ -79,12 +83,22 @@ pub(crate) struct GroupTail {
     resume_task: Option<JoinHandle<Result<ResumedTail, ConsumerError>>>,
     missed_records: u64,
     resumed_at: Offset,
+    last_skipped_removal: RemovalId,
     error: Option<ConsumerError>,
 }
 
 impl GroupTail {
     pub(super) fn new(client: Client, tail: Tail, policy: TrimPolicy, missed_records: u64) -> Self {
-        Self { client, tail, policy, resume_task: None, missed_records, resumed_at: Offset(0), error: None }
+        Self {
+            client,
+            tail,
+            policy,
+            resume_task: None,
+            missed_records,
+            resumed_at: Offset(0),
+            last_skipped_removal: RemovalId::NONE,
+            error: None,
+        }
     }
 
     /// Polls for the next record before `end`. The member holds `uncommitted` records of `group`.
@@ -100,6 +114,9 @@ impl GroupTail {
                 match ready!(resume_task.poll_unpin(context)).unwrap_or(Err(TailError::Closed.into())) {
                     Ok(resumed) => {
                         self.resumed_at = resumed.tail.position();
+                        if resumed.missed_records > 0 && group.filter.topic.is_none() {
+                            self.last_skipped_removal = resumed.tail.filter().last_skipped_removal;
+                        }
                         self.tail = resumed.tail;
                         self.missed_records += resumed.missed_records;
                     }
@@ -114,7 +131,7 @@ impl GroupTail {
 
             match ready!(self.tail.poll_next_before(context, end)) {
                 Ok(next) => return Poll::Ready(Ok(next)),
-                Err(error) if error.trimmed_before().is_some() => {
+                Err(error) if error.is_trimmed() => {
                     let seen = group.processed.earlier + group.processed.later + uncommitted as u64;
                     let resume = resume_after_trim(
                         self.client.clone(),
@@ -143,8 +160,10 @@ impl GroupTail {
     ) -> Result<(), ConsumerError> {
         // The records before `resumed_at` are already reported as missed, unless the member has received them.
         self.resumed_at = first_uncommitted.map_or(self.resumed_at, |first| first.min(self.resumed_at));
-        self.tail =
-            self.client.tail_filtered(group.position.max(self.resumed_at), group.filter.clone()).await?;
+        self.tail = self
+            .client
+            .tail_filtered(group.position.max(self.resumed_at), group.tail_filter(self.last_skipped_removal))
+            .await?;
         self.resume_task = None;
         self.error = None;
         Ok(())
@@ -179,6 +198,11 @@ impl GroupTail {
         self.resumed_at
     }
 
+    /// Returns the newest removal for which a member of a group of several topics has skipped records.
+    pub(super) fn last_skipped_removal(&self) -> RemovalId {
+        self.last_skipped_removal
+    }
+
     pub(super) fn position(&self) -> Offset {
         self.tail.position()
     }
@@ -205,6 +229,8 @@ async fn resume_after_trim(
     lag.records = (lag.records + passed).saturating_sub(seen);
     lag.first_unprocessed = lag.first_unprocessed.max(read);
 
+    // The tail reads ahead during the check, so the member advances even if each check outlasts the next removal.
+    let tail = client.tail_filtered(lag.first_remaining(), group.tail_filter(lag.last_removal)).await?;
     let missed_records = policy.skip_or_fail(&client, &lag).await?;
-    Ok(ResumedTail { tail: client.tail_filtered(lag.first, group.filter).await?, missed_records })
+    Ok(ResumedTail { tail, missed_records })
 }

@@ -23,6 +23,13 @@ pub enum IdSequenceError {
     /// The reservation has expired, or was already confirmed or released. Another caller may have the range.
     #[error("the id reservation has expired, or was already confirmed or released")]
     NotReserved,
+    /// The reservation has ended, and the key history that shows who has confirmed its ids is compacted.
+    #[error(
+        "the id reservation has ended, and it is unknown whether it was confirmed, because the key history is \
+         compacted. If no earlier confirmation was sent, do not use the ids. Otherwise check in your own data who has \
+         used them. `sequor kv retain` extends the history"
+    )]
+    ConfirmationUnknown,
     /// The sequence's counter key was reset to a lower value, so ids were allocated twice.
     #[error(
         "the id sequence was set back in revision {revision}, so the ids from {from} on can be allocated twice"

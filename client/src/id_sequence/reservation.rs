@@ -153,7 +153,8 @@ impl IdSequence {
     /// # Errors
     ///
     /// Returns [`IdSequenceError::NotReserved`] if the reservation is no longer valid. Another caller may then use
-    /// the ids. Returns [`IdSequenceError::InvalidName`] if the sequence's name is invalid, and
+    /// the ids. Returns [`IdSequenceError::ConfirmationUnknown`] if the history no longer shows whether an earlier call
+    /// has succeeded, [`IdSequenceError::InvalidName`] if the sequence's name is invalid, and
     /// [`IdSequenceError::Kv`] if a read or write fails: confirm again.
     pub async fn confirm(&self, reserved: &IdReservation) -> Result<(), IdSequenceError> {
         match self
@@ -176,11 +177,15 @@ impl IdSequence {
         IdReservation { range, claim }: &IdReservation,
     ) -> Result<bool, IdSequenceError> {
         let own = StoredReservation { end: range.end, lease: *claim }.encode();
-        let history = self.kv.history(self.range_key(RESERVATION, range.start), None, 2).await?.page.items;
-        let [deleted, last] = &history[..] else { return Ok(false) };
-        if deleted.value.is_some() || last.value != Some(own) {
-            return Ok(false);
-        }
+        let last_versions = async || self.kv.history(self.range_key(RESERVATION, range.start), None, 2).await;
+        let history = last_versions().await?.page.items;
+        let deleted = match &history[..] {
+            [current, ..] if current.value.is_some() => return Ok(false),
+            [deleted, last] if last.value == Some(own) => deleted,
+            [_, _] => return Ok(false),
+            _ if self.read_state().await?.next.value < range.end => return Ok(false),
+            _ => return Err(IdSequenceError::ConfirmationUnknown),
+        };
 
         // Deleting the sequence or setting it back also deletes the range's key, together with a new definition.
         // So does the start of a recovery.
@@ -190,7 +195,13 @@ impl IdSequence {
                 return Ok(false);
             }
         }
-        Ok(true)
+
+        // A compaction between the reads could have hidden such a version.
+        if last_versions().await?.page.items == history {
+            Ok(true)
+        } else {
+            Err(IdSequenceError::ConfirmationUnknown)
+        }
     }
 
     /// Releases reserved ids, so that the next reservation gets them immediately.

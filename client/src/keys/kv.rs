@@ -579,7 +579,11 @@ impl Kv {
     /// Returns [`KvError::Read`] if the request is rejected or times out, or if the client is closed. It is safe to
     /// retry.
     pub async fn compact(&self, revision: Revision) -> Result<Revision, KvError> {
-        Ok(self.client.call(RetainRequest { oldest: Some(revision), history_ms: None }).await?.oldest)
+        Ok(self
+            .client
+            .call(RetainRequest { oldest: Some(revision), history_ms: None, history_bytes: None })
+            .await?
+            .oldest)
     }
 
     /// Returns how long past values of keys stay readable. Default: one hour.
@@ -589,7 +593,10 @@ impl Kv {
     /// Returns [`KvError::Read`] if the request is rejected or times out, or if the client is closed.
     pub async fn retention(&self) -> Result<Duration, KvError> {
         Ok(Duration::from_millis(
-            self.client.call(RetainRequest { oldest: None, history_ms: None }).await?.history_ms,
+            self.client
+                .call(RetainRequest { oldest: None, history_ms: None, history_bytes: None })
+                .await?
+                .history_ms,
         ))
     }
 
@@ -602,7 +609,37 @@ impl Kv {
     /// retry.
     pub async fn set_retention(&self, history: Duration) -> Result<(), KvError> {
         let history_ms = u64::try_from(history.as_millis()).unwrap_or(u64::MAX);
-        self.client.call(RetainRequest { oldest: None, history_ms: Some(history_ms) }).await?;
+        self.client
+            .call(RetainRequest { oldest: None, history_ms: Some(history_ms), history_bytes: None })
+            .await?;
+        Ok(())
+    }
+
+    /// Returns how many bytes of a broker's memory the past versions of keys may take. Default: 64 MiB.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`KvError::Read`] if the request is rejected or times out, or if the client is closed.
+    pub async fn retention_bytes(&self) -> Result<u64, KvError> {
+        Ok(self
+            .client
+            .call(RetainRequest { oldest: None, history_ms: None, history_bytes: None })
+            .await?
+            .history_bytes)
+    }
+
+    /// Sets how many bytes of a broker's memory the past versions of keys may take, for the whole cluster. Beyond that,
+    /// the brokers compact the oldest versions before their retention time ends. A version counts 48 to 68 bytes, and a
+    /// deleted one also twice its key. Id sequences and group offsets share a further sixteenth of this size.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`KvError::Read`] if the request is rejected or times out, or if the client is closed. It is safe to
+    /// retry.
+    pub async fn set_retention_bytes(&self, bytes: u64) -> Result<(), KvError> {
+        self.client
+            .call(RetainRequest { oldest: None, history_ms: None, history_bytes: Some(bytes) })
+            .await?;
         Ok(())
     }
 

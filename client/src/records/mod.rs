@@ -11,6 +11,7 @@ pub(crate) mod producer_builder;
 pub(crate) mod producer_terms;
 pub(crate) mod record_accumulator;
 pub(crate) mod resume_verifier;
+pub(crate) mod retention;
 pub(crate) mod tail;
 pub(crate) mod tail_batch;
 pub(crate) mod tail_record;

@@ -15,11 +15,11 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use crate::{
     client::Client,
     core::{LocalSubscriptionId, SubscriptionFailure},
-    error::TailError,
+    error::{CallError, TailError},
     network::driver_commands::{
         DELIVERIES_MAX, DriverCommand, DroppedHandle, SubscriptionSink, TailDelivery,
     },
-    protocol::{Offset, ProducerId, RecordFilter, TopicError, TopicId},
+    protocol::{Offset, ProducerId, RecordFilter},
     records::{tail_batch::TailBatch, tail_record::TailRecord},
 };
 
@@ -63,8 +63,6 @@ pub struct Tail {
     end: Offset,
     /// The last offset for which the tail has requested a progress notification.
     awaited_offset: Offset,
-    /// The next offset of each topic that has had a batch, if the tail reads all records of a topic prefix.
-    next_topic_offsets: Option<HashMap<TopicId, Offset>>,
     /// Whether the stream has yielded its error.
     is_terminated: bool,
 }
@@ -89,7 +87,7 @@ impl Client {
     ///
     /// # Errors
     ///
-    /// Fails like [`Client::tail`]. The tail itself fails with [`TopicError::Deleted`] if
+    /// Fails like [`Client::tail`]. The tail itself fails with [`TopicError::Deleted`](crate::protocol::TopicError) if
     /// the topic is deleted, even if it is created again.
     pub async fn tail_topic(
         &self,
@@ -114,8 +112,6 @@ impl Client {
         let sent = filter.clone();
         let command = |reply| DriverCommand::Tail { from, filter: sent, permits, sink: follower, reply };
         let subscription = self.send_command(command).await.ok_or(TailError::Closed)?;
-        let reads_whole_prefix =
-            filter.topic_prefix.is_some() && filter == filter.without_record_conditions();
         Ok(Tail {
             subscription,
             client: self.clone(),
@@ -126,7 +122,6 @@ impl Client {
             current_batch: None,
             buffered_records: VecDeque::new(),
             producer_names: HashMap::new(),
-            next_topic_offsets: reads_whole_prefix.then(HashMap::new),
             filter: Arc::new(filter),
             position: from,
             buffered_end_offset: from,
@@ -141,8 +136,8 @@ impl Client {
     ///
     /// The call waits for the first matching record in `offsets`, if there is one. The tail continues past that range.
     ///
-    /// With a topic prefix, each topic starts at its first remaining record. The tail fails with
-    /// [`TopicError::Trimmed`] if a topic removes unread records after the tail has returned one of its records.
+    /// A reader of several topics skips what they have removed before this call returns. It
+    /// [fails](TailError::is_trimmed) if one of them later removes a record that it may not have read.
     ///
     /// # Errors
     ///
@@ -150,24 +145,44 @@ impl Client {
     pub async fn tail_from_earliest(
         &self,
         offsets: Range<Offset>,
-        filter: RecordFilter,
+        mut filter: RecordFilter,
     ) -> Result<Tail, TailError> {
-        let filter = filter.skipping_removed_before(offsets.end);
         let mut from = offsets.start;
         loop {
+            if filter.topic.is_none() {
+                let bounds = match self.end().await {
+                    Ok(bounds) => bounds,
+                    // A tail waits through outages.
+                    Err(CallError::TimedOut { .. } | CallError::Unknown { .. }) => continue,
+                    Err(CallError::Rejected(rejection)) => {
+                        return Err(SubscriptionFailure::Rejected(rejection).into());
+                    }
+                    // A read of the end offset has no other cause of failure.
+                    Err(_closed) => return Err(TailError::Closed),
+                };
+                filter.last_skipped_removal = filter.last_skipped_removal.max(bounds.last_removal);
+            }
             let mut tail = self.tail_filtered(from, filter.clone()).await?;
             match poll_fn(|context| tail.poll_batch(context, offsets.end)).await {
                 Ok(first) => {
                     first.into_iter().for_each(|batch| tail.buffered_batches.push_front(batch));
                     return Ok(tail);
                 }
-                Err(error) => from = error.trimmed_before().ok_or(error)?,
+                Err(error) if error.is_trimmed() => from = error.trimmed_before().unwrap_or(tail.position),
+                Err(error) => return Err(error),
             }
         }
     }
 }
 
 impl Tail {
+    /// Returns the tail's filter. It includes the removals that the tail skips, so a tail with this filter can continue
+    /// at [`Tail::position`].
+    #[must_use]
+    pub fn filter(&self) -> &RecordFilter {
+        &self.filter
+    }
+
     /// Returns the offset before which all records were returned or filtered out. Without a filter, this is the offset
     /// of the next record. With a filter, it passes skipped records up to a second late, except in a call that waits
     /// for an offset, such as [`Tail::next_before`].
@@ -187,7 +202,7 @@ impl Tail {
     /// # Errors
     ///
     /// Returns [`TailError::Failed`] if a broker rejects the subscription permanently (for example, because the offset
-    /// was trimmed: see [`TailError::trimmed_before`]) or a batch cannot be read. Returns [`TailError::Closed`] if the
+    /// was trimmed: see [`TailError::is_trimmed`]) or a batch cannot be read. Returns [`TailError::Closed`] if the
     /// client is closed. The tail is unusable after an error.
     pub async fn recv(&mut self) -> Result<TailRecord, TailError> {
         Ok(self.next_before(NO_END).await?.expect("no log reaches this offset"))
@@ -269,7 +284,6 @@ impl Tail {
     ) -> Poll<Result<Option<TailBatch>, TailError>> {
         loop {
             if let Some(mut batch) = self.buffered_batches.pop_front_if(|batch| batch.first_offset < end) {
-                self.check_topic_has_no_gap(&batch)?;
                 if batch.end_offset() > end {
                     self.buffered_batches.push_front(batch.split_off(end));
                 }
@@ -292,24 +306,6 @@ impl Tail {
             };
             self.buffer_delivery(delivery.unwrap_or(Err(TailError::Closed))?);
         }
-    }
-
-    /// Checks that a batch continues its topic. A broker skips removed records, and does not know what another broker
-    /// has delivered before.
-    fn check_topic_has_no_gap(&mut self, part: &TailBatch) -> Result<(), TailError> {
-        let Some((offsets, start)) = self.next_topic_offsets.as_mut().zip(part.position.topic) else {
-            return Ok(());
-        };
-        let expected = offsets.insert(start.id, start.offset.plus(part.batch.record_count().into()));
-        if expected.is_some_and(|next| next < start.offset.plus(part.records_to_skip.into())) {
-            // Later calls fail too, instead of continuing after the gap.
-            self.buffered_batches.clear();
-            self.buffered_end_offset = self.position;
-            self.deliveries = mpsc::unbounded_channel().1;
-            let rejection = TopicError::Trimmed.into_rejection(part.batch.topic().unwrap_or_default());
-            return Err(TailError::Failed(SubscriptionFailure::Rejected(rejection)));
-        }
-        Ok(())
     }
 
     /// Asks the broker to report at once when the log has reached `end`, even if the filter skips the last records. If

@@ -32,7 +32,7 @@ impl Client {
 
 impl Topics<'_> {
     /// Creates a topic with this retention, unless it exists with it. Appending a record
-    /// [with a topic](crate::Record::with_topic) also creates the topic, with the log's retention.
+    /// [with a topic](crate::Record::with_topic) also creates the topic, which then inherits its retention.
     ///
     /// ```no_run
     /// # async fn example(client: sequor_client::Client) -> Result<(), Box<dyn std::error::Error>> {
@@ -95,20 +95,7 @@ impl Topics<'_> {
         Ok([first].into_iter().chain(others).collect())
     }
 
-    /// Replaces a topic's retention. Records that the new retention does not keep are removed, even if a consumer group
-    /// has not processed them.
-    ///
-    /// # Errors
-    ///
-    /// Returns [`CallError::Rejected`] with [`TopicError::NotFound`] if the topic does not exist. See [`CallError`]
-    /// for the other errors.
-    pub async fn set_retention(self, name: &str, retention: TopicRetention) -> Result<TopicInfo, CallError> {
-        let id = self.get_existing(name).await?.id;
-        self.apply_change(name, TopicChange::SetRetention(id, retention)).await
-    }
-
-    /// Deletes a topic with all its partitions. Returns `false` if it does not exist. Readers of the whole log still
-    /// get its records until the log is trimmed.
+    /// Deletes a topic with all its partitions. Returns `false` if it does not exist.
     ///
     /// # Errors
     ///

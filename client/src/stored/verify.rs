@@ -86,6 +86,7 @@ mod tests {
                 partition: Some(partition),
                 ..RecordFilter::topic("orders")
             },
+            last_skipped_removal: crate::RemovalId(7),
             is_reset: true,
             starts_at_first: false,
             processed: ProcessedRecordCounts { earlier: 5, later: 6 },

@@ -10,26 +10,29 @@ use sequor_client::{
         BatchLocation, BatchMetadata, BatchPosition, BrokerActivityStats, BrokerCounters, BrokerHealth,
         BrokerId, BrokerReadiness, BrokerStatus, CertificateExpiry, CertificateKind, ChangeMemberRequest,
         ChangeTopicRequest, CheckpointChunk, ClientHello, ClockStatus, ClusterId, Compare, CompareOp,
-        CompressionCodec, ConnectionRejectReason, ConnectionStats, ConsumerGroupState, DiskSpace,
-        DivergedFollower, DuplicateProcess, EncodedInitialConfig, Epoch, FailedCompare, FeatureLevelError,
-        FeatureLevels, FenceScope, FenceStatus, GetEndRequest, GetStatusRequest, GetStatusResponse, GroupLag,
-        HashPartition, IdempotencyKey, Incarnation, Instance, InvalidRequestPart, KeepAliveRequest,
-        KeepAliveResponse, KeyChange, KeyPage, KeyRange, KeyValue, LastSeenLogPosition, LatencySummary,
-        LeaderChanged, LeaseId, LeaseInfo, LimitedResourceKind, ListFencesRequest, ListFencesResponse,
-        ListGroupsRequest, ListGroupsResponse, ListLeasesRequest, ListLeasesResponse, ListMembersRequest,
-        ListMembersResponse, ListProducersRequest, ListTopicsRequest, ListTopicsResponse,
-        ListTransactionsRequest, ListTransactionsResponse, LogBounds, LogChunk, LogPin, LogPinHolder, Member,
-        MemberChange, MemberInfo, MemberRole, MembershipError, Offset, OffsetSpan, OffsetSpec, Op, OpResult,
-        OpenProducerRequest, OpenSessionRequest, OperationPanicCount, ProcessedRecordCounts, ProducerId,
-        ProducerInfo, ProducerPage, ProtocolFeature, RaftRole, RaiseFeatureLevelRequest, RangeQuery,
-        RangeRequest, RangeResult, ReadConsistency, RecordFilter, RejectedClientStats, RejectedPeer,
-        Rejection, Request, RequestMetadata, ResolveRequest, ResourceUsage, Response, RetainRequest,
-        RetainResponse, RetentionStatus, RetireRequest, RetireResponse, Revision, RevokeRequest,
-        SegmentResourceKind, Sequence, SequenceOutcome, ServerHello, SessionPurpose, StageRequest,
-        StageTarget, StagedAction, StateHash, StoredBatch, SubscribeRequest, SubscriptionBatches, Timeline,
-        Token, TopicChange, TopicErasure, TopicError, TopicId, TopicInfo, TopicPosition, TopicRetention,
-        TransactionError, TransactionId, TransactionInfo, TransactionOwner, TransactionResult, TrimRequest,
-        TrimResponse, TxnBranch, TxnRequest, WatchBatch, WatchQuery, WatchResponse,
+        CompressionCodec, ConnectionRejectReason, ConnectionStats, ConsumerGroupState, DeletionEstimate,
+        DiskSpace, DivergedFollower, DuplicateProcess, EncodedInitialConfig, Epoch, FailedCompare,
+        FeatureLevelError, FeatureLevels, FenceScope, FenceStatus, GetEndRequest, GetStatusRequest,
+        GetStatusResponse, GroupLag, HashPartition, IdempotencyKey, Incarnation, Instance,
+        InvalidRequestPart, KeepAliveRequest, KeepAliveResponse, KeyChange, KeyPage, KeyRange, KeyValue,
+        LastSeenLogPosition, LatencySummary, LeaderChanged, LeaseId, LeaseInfo, LimitedResourceKind,
+        ListFencesRequest, ListFencesResponse, ListGroupsRequest, ListGroupsResponse, ListLeasesRequest,
+        ListLeasesResponse, ListMembersRequest, ListMembersResponse, ListProducersRequest,
+        ListRetentionRulesRequest, ListTopicsRequest, ListTopicsResponse, ListTransactionsRequest,
+        ListTransactionsResponse, LogBounds, LogChunk, LogPin, LogPinHolder, Member, MemberChange,
+        MemberInfo, MemberRole, MembershipError, Offset, OffsetSpan, OffsetSpec, Op, OpResult,
+        OpenProducerRequest, OpenSessionRequest, OperationPanicCount, PreviewCursor, PreviewRetentionRequest,
+        PreviewRetentionResponse, ProcessedRecordCounts, ProducerId, ProducerInfo, ProducerPage,
+        ProtocolFeature, RaftRole, RaiseFeatureLevelRequest, RangeQuery, RangeRequest, RangeResult,
+        ReadConsistency, RecordFilter, RejectedClientStats, RejectedPeer, Rejection, RemovalId, Request,
+        RequestMetadata, ResolveRequest, ResourceUsage, Response, RetainRequest, RetainResponse,
+        RetentionPreview, RetentionRule, RetentionScope, RetentionStatus, RetireRequest, RetireResponse,
+        Revision, RevokeRequest, SegmentResourceKind, Sequence, SequenceOutcome, ServerHello, SessionPurpose,
+        SetRetentionRuleRequest, StageRequest, StageTarget, StagedAction, StateHash, StoredBatch,
+        SubscribeRequest, SubscriptionBatches, Timeline, Token, TopicChange, TopicErasure, TopicError,
+        TopicId, TopicInfo, TopicPosition, TopicRetention, TransactionError, TransactionId, TransactionInfo,
+        TransactionOwner, TransactionResult, TrimRequest, TrimResponse, TxnBranch, TxnRequest, WatchBatch,
+        WatchQuery, WatchResponse,
         batch::{BatchBuilder, Record},
     },
 };
@@ -164,7 +167,11 @@ pub(crate) fn requests() -> Vec<(&'static str, RequestMetadata, Request)> {
         (
             "retain",
             plain.clone(),
-            Request::Retain(RetainRequest { oldest: Some(Revision(7)), history_ms: Some(86_400_000) }),
+            Request::Retain(RetainRequest {
+                oldest: Some(Revision(7)),
+                history_ms: Some(86_400_000),
+                history_bytes: Some(1 << 20),
+            }),
         ),
         (
             "change-topic",
@@ -228,6 +235,18 @@ pub(crate) fn requests() -> Vec<(&'static str, RequestMetadata, Request)> {
         ("watch", plain.clone(), Request::Watch(watch)),
         ("stage", plain.clone(), Request::Stage(stage_request())),
         ("txn-staged", plain.clone(), Request::Txn(staged_commit_request())),
+        (
+            "set-retention-rule",
+            plain.clone(),
+            SetRetentionRuleRequest {
+                prefix: "account/".into(),
+                retention: topic().retention,
+                may_shorten: true,
+            }
+            .into(),
+        ),
+        ("list-retention-rules", plain.clone(), ListRetentionRulesRequest.into()),
+        ("preview-retention", plain.clone(), preview_request().into()),
         (
             "list-transactions",
             plain.clone(),
@@ -411,6 +430,7 @@ pub(crate) fn responses() -> Vec<(&'static str, Response)> {
         revision: Revision(9),
         timeline: Timeline([0x11; 16]),
         topic_id: None,
+        last_removal: RemovalId(6),
     };
 
     let log_piece = LogChunk {
@@ -443,6 +463,8 @@ pub(crate) fn responses() -> Vec<(&'static str, Response)> {
             pins: vec![LogPin { holder: LogPinHolder::Snapshot(BrokerId(3)), bytes: 1 << 26 }],
             is_reclaiming: false,
             has_usable_checkpoint: true,
+            space: None,
+            relocated_bytes: 0,
         },
         clock: ClockStatus { now_ms: 1_800_000_000_000, ahead_ms: -7 },
         connections: ConnectionStats {
@@ -549,6 +571,9 @@ pub(crate) fn responses() -> Vec<(&'static str, Response)> {
         ("opened", Response::OpenProducer(producer())),
         ("staged", Response::Stage(appended.clone())),
         ("transactions", Response::ListTransactions(transactions())),
+        ("retention-rule-set", Response::SetRetentionRule(())),
+        ("retention-rules", Response::ListRetentionRules(vec![topic().retention_rule])),
+        ("retention-preview", Response::PreviewRetention(preview_response())),
         ("accepted", Response::Accepted(appended.clone())),
         ("appended", Response::Append(appended)),
         (
@@ -575,7 +600,14 @@ pub(crate) fn responses() -> Vec<(&'static str, Response)> {
         ("txn", Response::Txn(transacted)),
         ("range", Response::Range(range_response())),
         ("trimmed", Response::Trim(TrimResponse { first: Offset(70_000) })),
-        ("retained", Response::Retain(RetainResponse { oldest: Revision(7), history_ms: 86_400_000 })),
+        (
+            "retained",
+            Response::Retain(RetainResponse {
+                oldest: Revision(7),
+                history_ms: 86_400_000,
+                history_bytes: 1 << 20,
+            }),
+        ),
         ("feature-level-raised", Response::RaiseFeatureLevel(2)),
         ("topic-changed", Response::ChangeTopic(Some(topic()))),
         (
@@ -762,6 +794,8 @@ pub(crate) fn rejections() -> Vec<(&'static str, Rejection)> {
         ("transaction", TransactionError::Expired { timeout_ms: 60_000 }.into()),
         ("transaction-timeout", Rejection::TransactionTimeoutOutOfRange { found: 0, max: 7_200_000 }),
         ("sequence-in-doubt", Rejection::SequenceInDoubt { first: Sequence(512) }),
+        ("disk-full", Rejection::DiskFull { is_temporary: true }),
+        ("before-window", Rejection::BeforeWindow { requested: Offset(3), first: Offset(70_000) }),
     ]
 }
 
@@ -783,6 +817,8 @@ fn lag() -> GroupLag {
         first_unprocessed: Offset(9),
         until: Offset(900),
         first: Offset(5),
+        removed_end: Offset(8),
+        last_removal: RemovalId(6),
         waiting_ms: 1500,
         members: 2,
         dead_letters: 1,
@@ -798,9 +834,24 @@ fn topic() -> TopicInfo {
         id: TopicId(4),
         first: Offset(17),
         end: Offset(41),
+        retention_rule: RetentionRule { prefix: "ord".into(), retention: TopicRetention::FOREVER },
+        effective_retention: TopicRetention::Own { age_ms: Some(86_400_000), bytes: Some(1 << 30) },
         retention: TopicRetention::Own { age_ms: Some(86_400_000), bytes: Some(1 << 30) },
         bytes: 5000,
         last_write_ms: Some(1_700_000_000_000),
+    }
+}
+
+fn preview_request() -> PreviewRetentionRequest {
+    let scope = RetentionScope::Prefix("ord".into());
+    PreviewRetentionRequest { scope, retention: topic().retention, from: preview_response().next }
+}
+
+fn preview_response() -> PreviewRetentionResponse {
+    let deletions = vec![DeletionEstimate { topic: "orders".into(), records: 3, bytes: 600 }];
+    PreviewRetentionResponse {
+        preview: RetentionPreview { old: TopicRetention::FOREVER, new: topic().retention, deletions },
+        next: Some(PreviewCursor { topic: "orders".into(), offset: Offset(20), remaining_bytes: 4400 }),
     }
 }
 
@@ -816,7 +867,7 @@ fn topic_delivery() -> SubscriptionBatches {
     };
 
     let stored = StoredBatch {
-        position: BatchPosition { offset: Offset(900), previous: previous(9), topic: Some(topic) },
+        position: BatchPosition { offset: Offset(900), previous: previous(9), topic },
         first_unacked: Sequence(520),
         batch: batch.seal(ProducerId(0x0102), Epoch(3), Sequence(521)),
     };

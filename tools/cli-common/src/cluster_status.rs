@@ -5,9 +5,9 @@ use std::{collections::BTreeMap, time::Duration};
 use sequor_client::{
     CallError, Client, Config,
     protocol::{
-        BrokerCounters, BrokerId, BrokerReadiness, BrokerStatus, DivergedFollower, DuplicateProcess,
-        FeatureLevels, GetStatusResponse, ListMembersRequest, Member, MemberRole, RaftRole,
-        SegmentResourceKind, SnapshotProgress, StateHash,
+        BrokerCounters, BrokerHealth, BrokerId, BrokerReadiness, BrokerStatus, DivergedFollower,
+        DuplicateProcess, FeatureLevels, GetStatusResponse, ListMembersRequest, Member, MemberRole, RaftRole,
+        SegmentResourceKind, SnapshotProgress, SpacePressure, StateHash,
     },
 };
 use serde::{Serialize, Serializer};
@@ -64,7 +64,7 @@ pub struct BrokerStatusRow {
     pub applied: Option<u64>,
     /// The offset that the next committed record will get.
     pub end_offset: Option<u64>,
-    /// The resource that the broker has run out of. While this is set, it accepts no writes as the leader.
+    /// The resource that the broker has run out of. While this is set, it rejects appends as the leader.
     pub exhausted: Option<SegmentResourceKind>,
     /// Whether the broker responded.
     pub reachable: bool,
@@ -89,6 +89,11 @@ pub struct BrokerStatusRow {
     pub hashes: Vec<StateHash>,
     /// The followers whose state differs from this leader's.
     pub diverged_followers: Vec<DivergedFollower>,
+}
+
+/// Returns whether a broker has no disk space for appends, although its log may still grow.
+pub fn lacks_space_for_appends(health: &BrokerHealth) -> bool {
+    health.retention.space.is_some_and(|space| space.pressure >= SpacePressure::Backpressure)
 }
 
 /// Serializes hashes as hex strings. Many JSON parsers read numbers as floats, which would make distinct hashes equal.
@@ -135,6 +140,12 @@ impl BrokerStatusRow {
     fn from_report(broker: &Member, report: Option<&GetStatusResponse>) -> Self {
         Self {
             version: report.map(|report| report.activity.version.clone()),
+            exhausted: report.and_then(|report| {
+                report
+                    .status
+                    .exhausted
+                    .or(lacks_space_for_appends(&report.health).then_some(SegmentResourceKind::Disk))
+            }),
             is_ready: report.is_some_and(|report| report.health.readiness == BrokerReadiness::Ready),
             is_quarantined: report
                 .is_some_and(|report| report.health.readiness == BrokerReadiness::Quarantined),

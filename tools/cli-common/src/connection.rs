@@ -218,6 +218,7 @@ fn rejection_exit_code(rejection: &Rejection) -> CliExitCode {
         | Rejection::Unavailable
         | Rejection::Busy { .. }
         | Rejection::ResourceExhausted { .. }
+        | Rejection::DiskFull { .. }
         | Rejection::OutcomeUnknown
         | Rejection::DeadlinePassed { .. }
         | Rejection::ReplicaBehind => CliExitCode::Unreachable,

@@ -30,6 +30,7 @@ impl HasExitCode for ConsumerError {
             | Self::FilterMismatch(_)
             | Self::PartitionCountMismatch(_)
             | Self::NameTaken(_)
+            | Self::DeadLetterIsOnlyCopy(_)
             | Self::Unprocessed(_) => CliExitCode::Precondition,
             Self::TooManyPartitions | Self::InvalidName => CliExitCode::Usage,
             Self::Lock(error) => error.exit_code(),

@@ -2,7 +2,7 @@
 
 use std::{collections::VecDeque, time::Duration};
 
-use sequor_client::{Client, Offset, RecordFilter, protocol::LogBounds};
+use sequor_client::{Client, Offset, RecordFilter, RemovalId, protocol::LogBounds};
 
 use crate::{connection, exit_codes::CliError};
 
@@ -61,7 +61,7 @@ pub async fn start_of_last_n_matches(
     client: &Client,
     &LogBounds { mut first, end, .. }: &LogBounds,
 ) -> Result<Offset, CliError> {
-    let filter = filter.clone().skipping_removed_before(end);
+    let filter = filter.clone().skipping_removals_up_to(RemovalId::ALL);
     let count = usize::try_from(count).unwrap_or(usize::MAX);
     let mut begin = end;
     let mut window = INITIAL_SEARCH_WINDOW;
@@ -77,7 +77,7 @@ pub async fn start_of_last_n_matches(
                 Ok(Some(record)) => record,
                 Ok(None) => break,
                 Err(error) => {
-                    // The log was trimmed in the meantime.
+                    // The topic was trimmed in the meantime.
                     first = error.trimmed_before().ok_or(error)?;
                     tail = client.tail_filtered(first, filter.clone()).await?;
                     earlier = VecDeque::new();

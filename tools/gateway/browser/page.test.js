@@ -357,7 +357,7 @@ test("after several trims, the size of the log is that of its segment files", as
   await expectPages({
     "log/0": "This record was trimmed",
     "topics/orders/7": "1007",
-    storage: /topics with their own retention\d+ MiB.*Shareaudit60forever30 MiB99%/,
+    storage: /retained records\d+ MiB.*Shareaudit60forever30 MiB99%/,
   });
   // The broker may still be deleting segments, so both sizes are read again until they agree.
   for await (const deadline of setInterval(200, Date.now() + TIMEOUT_MS)) {

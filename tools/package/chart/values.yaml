@@ -10,9 +10,6 @@ image:
 # sequor's image has no shell. This image provides `sh` and `tar`, to copy files from and to the volumes.
 toolboxImage: busybox:1.37.0
 
-# Required: forever, an age (36h, 30d), a size (500MB, 20GB, 1TiB), or an age and a size (30d,20GB).
-retention: ""
-
 # Runs the toolbox in place of each broker, for a restore. Use it only with `helm install`.
 maintenance: false
 

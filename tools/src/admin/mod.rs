@@ -4,7 +4,6 @@ pub(crate) mod access;
 pub(crate) mod backup;
 pub(crate) mod certs;
 pub(crate) mod check;
-mod log_retention;
 pub(crate) mod member;
 pub(crate) mod recovery;
 pub(crate) mod restore;

@@ -18,7 +18,6 @@ use sequor_cli_common::{
 };
 use sequor_wal::disk::mmap::OpenDirError;
 
-use super::log_retention::{LogRetention, check_volume_size};
 use crate::broker_errors::to_failure;
 
 /// Run one broker.
@@ -38,11 +37,6 @@ pub struct ServeArgs {
     #[arg(long, env = env_unless_empty("SEQUOR_BOOTSTRAP_DIR"), value_name = "DIR")]
     bootstrap_dir: Option<PathBuf>,
 
-    /// How much of the log to keep: forever, an age such as 30d, a size such as 20GB, or both, as in 30d,20GB. Sets
-    /// `keep_hours` and `keep_bytes`. The broker does not start if its volume is too small for the size.
-    #[arg(long, value_parser = LogRetention::parse)]
-    retention: Option<LogRetention>,
-
     /// Set a configuration key. It overrides the file and the environment. Can be repeated.
     #[arg(long, value_name = "KEY=VALUE", value_parser = parse_config_override)]
     set: Vec<(String, String)>,
@@ -57,11 +51,7 @@ pub struct ServeArgs {
 /// # Errors
 /// Fails if the configuration is invalid, or if the broker cannot start or stops with an error.
 pub fn run(args: ServeArgs) -> Result<(), CliError> {
-    let mut flags = PartialConfig {
-        keep_bytes: args.retention.and_then(|retention| retention.keep_bytes),
-        keep_hours: args.retention.and_then(|retention| retention.keep_hours),
-        ..PartialConfig::default()
-    };
+    let mut flags = PartialConfig::default();
     let mut overridden = Vec::new();
     for (key, value) in args.set {
         flags
@@ -75,10 +65,6 @@ pub fn run(args: ServeArgs) -> Result<(), CliError> {
         env::vars_os().filter(|(name, _)| !overridden.iter().any(|variable| *name == **variable));
     let config = Config::load(&args.config, environment, flags)
         .map_err(|error| CliExitCode::Usage.with_message("cannot start the broker").caused_by(&error))?;
-    if let Some(retention) = args.retention {
-        retention.check_no_conflict(&config)?;
-        check_volume_size(&config)?;
-    }
 
     if let Some(first) = &args.bootstrap_dir
         && bootstrap_data(first, &config.data).map_err(to_failure)?

@@ -41,8 +41,8 @@ use crate::{
         reboot_lock::RebootLockArgs,
     },
     records::{
-        append::AppendArgs, producer::ProducerArgs, tail::TailArgs, topic::TopicArgs,
-        transaction::TransactionArgs, trim::TrimArgs,
+        append::AppendArgs, producer::ProducerArgs, retention::RetentionArgs, tail::TailArgs,
+        topic::TopicArgs, transaction::TransactionArgs, trim::TrimArgs,
     },
     register_app_version::InstanceArgs,
     rotate::RotateArgs,
@@ -105,7 +105,7 @@ impl Cli {
 
 /// The sections of the command list in `sequor --help`. Commands that are not listed here go into the last section.
 const HELP_SECTIONS: [(&str, &[&str]); 8] = [
-    ("Log", &["append", "tail", "topic", "consumer", "producer", "transaction", "kv"]),
+    ("Log", &["append", "tail", "topic", "retention", "consumer", "producer", "transaction", "kv"]),
     ("Sequencer and benchmark", &["ids", "migrate", "bench"]),
     ("Local cluster", &["quickstart", "dev"]),
     ("Locks", &["lock", "elect", "lease", "fence", "reboot-lock"]),
@@ -233,10 +233,12 @@ pub(crate) enum Command {
     Append(AppendArgs),
     /// Print the newest records, or follow the log from an offset.
     Tail(TailArgs),
-    /// Delete the oldest records to free disk space.
+    /// Delete the oldest records that have no topic.
     Trim(TrimArgs),
     /// Create, list, describe, alter, trim and delete topics.
     Topic(TopicArgs),
+    /// Show and change how long topics keep their records.
+    Retention(RetentionArgs),
     /// List, inspect and retire producers, and check whether a sequence number was written.
     Producer(ProducerArgs),
     /// List and abort open transactions (preview).

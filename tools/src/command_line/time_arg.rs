@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 use sequor_cli_common::global_flags::parse_duration;
-use sequor_client::{CallError, Client, protocol::Offset};
 
 /// A point in time given on the command line.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -35,18 +34,6 @@ impl TimeArg {
             Self::Ago(time) => now_ms.saturating_sub(i64::try_from(time.as_millis()).unwrap_or(i64::MAX)),
             Self::At(at) => at.as_millisecond(),
         }
-    }
-
-    /// Returns the offset of the first record written at or after this time, in a topic or in the log.
-    ///
-    /// # Errors
-    /// Fails if reading the cluster's time or [`Client::offset_at`] fails.
-    pub(crate) async fn resolve_offset(
-        self,
-        client: &Client,
-        topic: Option<&str>,
-    ) -> Result<Offset, CallError> {
-        client.offset_at_in(topic, self.to_unix_ms(client.time_ms().await?)).await
     }
 }
 

@@ -18,10 +18,7 @@ use sequor_cli_common::{
         shell_quoting,
     },
 };
-use sequor_client::{
-    Client, ConsumerBuilder, ConsumerError, LockError,
-    protocol::{RecordFilter, partition},
-};
+use sequor_client::{Client, ConsumerBuilder, ConsumerError, LockError, protocol::RecordFilter};
 use tokio::time::sleep;
 
 use super::{
@@ -59,7 +56,8 @@ impl GroupMember<'_> {
             // error instead, so contact the cluster first.
             // A missing topic is an error too: a mistyped name would otherwise succeed without processing anything.
             let contact = async {
-                match self.topic {
+                let name = self.topic.map(|name| name.strip_suffix("#*").unwrap_or(name));
+                match name.filter(|name| !name.ends_with('*')) {
                     Some(name) => find_topic(self.client, name).await.map(drop),
                     None => Ok(self.client.end().await.map(drop)?),
                 }
@@ -160,11 +158,13 @@ fn join_error_to_cli_error(group: &str, topic: Option<&str>, error: ConsumerErro
     let display_name = sanitize(group);
     let reason = match error {
         ConsumerError::FilterMismatch(filter)
-            if filter.topic.as_deref() != topic.map(partition::stored_name) =>
+            if !filter.has_same_topics(&topic.map(RecordFilter::topic).unwrap_or_default()) =>
         {
             format!(
                 "group {display_name} reads {}, and cannot change that. Use a different name for a new group",
-                filter.topic.map_or("the whole log".to_owned(), |name| format!("the topic {name}"))
+                filter
+                    .topic_selector()
+                    .map_or("the whole log".to_owned(), |name| format!("the topic {name}"))
             )
         }
         ConsumerError::FilterMismatch(filter) => format!(

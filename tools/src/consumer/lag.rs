@@ -66,7 +66,7 @@ pub(crate) async fn fetch_group_statuses(
     scan_log_best_effort(client.groups().count_exact_lags(&mut lags)).await?;
     let missed = scan_log_best_effort(client.groups().count_trimmed_unprocessed(&lags)).await?;
     let status = |(at, lag): (usize, GroupLag)| {
-        let bound = lag.records.min(lag.first.0.saturating_sub(lag.first_unprocessed.0));
+        let bound = lag.missed_records_max();
         let missed = missed.as_ref().map(|missed| missed[at]);
         GroupStatus {
             missed_record_count: missed.unwrap_or(bound),
@@ -90,9 +90,9 @@ async fn first_unprocessed_record(client: &Client, lag: &GroupLag) -> Result<Opt
 #[derive(Debug, Serialize)]
 struct GroupLagJson<'a> {
     group: &'a str,
-    /// The topic that the group reads. `position` is then one of its offsets.
+    /// The topic that the group reads. `position` is then one of its offsets, unless the name ends with `*`.
     #[serde(skip_serializing_if = "Option::is_none")]
-    topic: Option<&'a str>,
+    topic: Option<String>,
     position: u64,
     /// Number of records that the group still has to process.
     lag: u64,
@@ -138,7 +138,7 @@ impl<'a> GroupLagJson<'a> {
     ) -> Self {
         Self {
             group: &lag.group.name,
-            topic: lag.group.filter.topic.as_deref(),
+            topic: lag.group.filter.topic.clone().or_else(|| lag.group.filter.topic_selector()),
             position: lag.group.position.0,
             lag: lag.records,
             is_upper_bound: !lag.is_exact || *missed_record_count > 0 && !is_missed_counted,

@@ -21,6 +21,7 @@ use sequor_cli_common::{
     connection,
     exit_codes::{CliError, CliExitCode},
     global_flags::{GlobalArgs, OutputFormat, parse_duration, parse_number, parse_session_ttl},
+    record_search::offset_at_time,
     signals::ShutdownSignalListener,
     terminal::{
         cluster_wait_notice::{self, WaitNoticeDelay, print_wait_notice},
@@ -45,7 +46,7 @@ use self::{
 use crate::{
     command_line::time_arg::{TimeArg, parse_time_arg},
     platform::require_linux,
-    records::{producer::map_delete_error, topic::parse_topic_name},
+    records::{producer::map_delete_error, tail::parse_topic_selector},
 };
 
 #[derive(Debug, clap::Args)]
@@ -202,7 +203,9 @@ struct RunArgs {
     /// Name of the group.
     group: String,
     /// Process this topic instead of the whole log. All offsets of the group are then the topic's own.
-    #[arg(long, value_name = "NAME", value_parser = parse_topic_name)]
+    /// `account/*` selects all topics with that prefix, and `orders#*` all partitions, with the log's order and
+    /// offsets.
+    #[arg(long, value_name = "NAME", value_parser = parse_topic_selector)]
     topic: Option<String>,
     /// Process only records of this producer. `import/*` matches all producers with that prefix.
     #[arg(long, value_name = "NAME")]
@@ -306,8 +309,8 @@ pub(crate) async fn run(args: ConsumerArgs, global: &GlobalArgs) -> Result<(), C
             ConsumerCommand::Seek { group, offset, since, yes, .. } => {
                 let offset = match (offset, since) {
                     (None, Some(since)) => {
-                        let topic = find_group(&client, &group).await?.swap_remove(0).filter.topic;
-                        since.resolve_offset(&client, topic.as_deref()).await?
+                        let filter = find_group(&client, &group).await?.swap_remove(0).filter;
+                        offset_at_time(&client, &filter, since.to_unix_ms(client.time_ms().await?)).await?
                     }
                     (offset, _) => Offset(offset.expect("clap requires OFFSET or --since")),
                 };

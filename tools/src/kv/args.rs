@@ -2,6 +2,7 @@
 
 use std::{ffi::OsString, path::PathBuf, time::Duration};
 
+use bytesize::ByteSize;
 use clap::{
     ArgGroup, ValueEnum,
     builder::{OsStringValueParser, TypedValueParser},
@@ -278,13 +279,19 @@ Examples:
 The default is one hour, and the maximum is ten years. With 0s, old revisions are removed within seconds. The \
 setting applies to the whole cluster. Raising it does not restore removed revisions.
 
+The oldest revisions are removed earlier if the history exceeds its size, initially 64 MiB. That is about a million \
+old versions, however large their values are. ID sequences and group offsets share a further sixteenth of the size.
+
 Examples:
-  sequor kv retain                                    print the retention time
-  sequor kv retain 7days")]
+  sequor kv retain                                    print the retention time and size
+  sequor kv retain 7days --size 256MiB")]
     Retain {
         /// Retention time, such as 90min or 7days. A bare number means seconds. Default: print the current setting.
         #[arg(value_parser = parse_duration)]
         time: Option<Duration>,
+        /// How much of each broker's memory the history may take, such as 16MiB.
+        #[arg(long)]
+        size: Option<ByteSize>,
     },
     /// Run a transaction: compare, read, write and append atomically.
     #[command(after_help = txn_script::HELP)]

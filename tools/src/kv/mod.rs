@@ -16,6 +16,7 @@ mod txn_script;
 use std::{path::Path, time::Duration};
 
 use bytes::Bytes;
+use bytesize::ByteSize;
 use sequor_cli_common::{
     connection,
     exit_codes::{CliError, CliExitCode, ErrorContext as _},
@@ -59,7 +60,7 @@ enum PreparedCommand {
     History(Bytes, OutputFormat),
     Watch(WatchQuery, Option<u64>, LineFormat),
     Compact(Revision),
-    Retain(Option<Duration>),
+    Retain(Option<Duration>, Option<ByteSize>),
     Txn(TxnScript, LineFormat),
 }
 
@@ -158,7 +159,7 @@ impl KvCommand {
                 )
             }
             Self::Compact { revision } => PreparedCommand::Compact(Revision(revision)),
-            Self::Retain { time } => PreparedCommand::Retain(time),
+            Self::Retain { time, size } => PreparedCommand::Retain(time, size),
             Self::Txn { file, output } => PreparedCommand::Txn(read_script(file.as_deref())?, output),
         })
     }
@@ -247,12 +248,16 @@ async fn execute(client: &Client, command: PreparedCommand) -> Result<(), CliErr
             output.push_line(&format!("the oldest revision that can be read is {oldest}"));
             Ok(())
         }
-        PreparedCommand::Retain(time) => {
+        PreparedCommand::Retain(time, size) => {
             if let Some(time) = time {
                 kv.set_retention(time).await?;
             }
+            if let Some(size) = size {
+                kv.set_retention_bytes(size.as_u64()).await?;
+            }
+            let size = ByteSize(kv.retention_bytes().await?);
             let history = humantime::format_duration(kv.retention().await?);
-            output.push_line(&format!("old revisions can be read for {history}"));
+            output.push_line(&format!("old revisions can be read for {history}, up to a history of {size}"));
             Ok(())
         }
         PreparedCommand::Txn(script, line_format) => {

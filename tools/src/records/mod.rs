@@ -1,4 +1,4 @@
-//! The commands for records: `append`, `tail`, `topic`, `producer`, `transaction` and `trim`.
+//! The commands for records: `append`, `tail`, `topic`, `retention`, `producer`, `transaction` and `trim`.
 //!
 //! | file | contents |
 //! |---|---|
@@ -7,6 +7,7 @@
 //! | `framing.rs`, `input_reader.rs` | the framing of records in a byte stream, and the reader that splits an input |
 //! | `tail.rs`, `record_table.rs` | `tail`: prints the log as a table, as bytes or as JSON |
 //! | `topic.rs`, `producer.rs`, `trim.rs` | manage topics; inspect and retire producers; delete the oldest records |
+//! | `retention.rs` | lists, previews and changes retentions |
 //! | `transaction.rs` | lists and aborts staged transactions |
 
 pub(crate) mod acks;
@@ -17,6 +18,7 @@ pub(crate) mod input_reader;
 pub(crate) mod producer;
 pub(crate) mod producer_history;
 pub(crate) mod record_table;
+pub(crate) mod retention;
 pub mod tail;
 pub(crate) mod topic;
 mod topic_report;

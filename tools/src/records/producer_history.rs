@@ -7,8 +7,8 @@ use std::{collections::VecDeque, time::Duration};
 
 use sequor_cli_common::{connection, exit_codes::CliError};
 use sequor_client::{
-    Client, Tail, TailRecord,
-    protocol::{Offset, ProducerInfo, RecordFilter, Sequence, batch::Record},
+    Client, Tail, TailError, TailRecord,
+    protocol::{ListTopicsRequest, Offset, ProducerInfo, RecordFilter, Sequence, batch::Record},
 };
 
 /// Reads a producer's records in order.
@@ -19,6 +19,8 @@ pub(crate) struct ProducerRecordReader<'a> {
     topic: Option<&'a str>,
     request_timeout: Duration,
     tail: Option<Tail>,
+    /// The [`removed_record_count`] before the tail was opened.
+    removed_count: u64,
     /// The end offset when it was last requested.
     end_offset: Offset,
     /// The producer's records before this sequence number are before `end_offset`.
@@ -35,10 +37,16 @@ impl<'a> ProducerRecordReader<'a> {
             topic,
             request_timeout,
             tail: None,
+            removed_count: 0,
             end_offset: Offset(0),
             end_sequence: Sequence(0),
             buffered_records: VecDeque::new(),
         }
+    }
+
+    /// Returns whether a record is in another topic than the input. Only a reader of the log gets such records.
+    pub(crate) fn is_in_other_topic(&self, record: &TailRecord) -> bool {
+        self.topic.is_none() && record.topic.is_some()
     }
 
     /// Returns the next record of `producer`, or `None` after those that its state includes. Every call must pass the
@@ -59,6 +67,7 @@ impl<'a> ProducerRecordReader<'a> {
                         producer: Some(producer.name.clone()),
                         ..self.topic.map(RecordFilter::stored_topic).unwrap_or_default()
                     };
+                    self.removed_count = removed_record_count(self.client, self.topic).await?;
                     let bounds = self.client.bounds(self.topic).await?;
                     let open = self.client.tail_from_earliest(bounds.first..bounds.end, filter);
                     none.insert(connection::with_timeout(self.request_timeout, open).await??)
@@ -74,8 +83,18 @@ impl<'a> ProducerRecordReader<'a> {
 
             let batch =
                 connection::with_timeout(self.request_timeout, tail.next_batch_before(self.end_offset))
-                    .await??;
-            let Some(batch) = batch else { continue };
+                    .await?;
+            if self.topic.is_none() && batch.as_ref().is_err_and(TailError::is_trimmed) {
+                // The input has no topic, so the removals of named topics do not matter.
+                let filter =
+                    tail.filter().clone().skipping_removals_up_to(self.client.end().await?.last_removal);
+                if removed_record_count(self.client, None).await? == self.removed_count {
+                    let position = tail.position();
+                    *tail = self.client.tail_filtered(position, filter).await?;
+                    continue;
+                }
+            }
+            let Some(batch) = batch? else { continue };
 
             // A name that ends with `*` also matches other producers.
             if batch.batch.producer() == producer.id {
@@ -83,6 +102,18 @@ impl<'a> ProducerRecordReader<'a> {
             }
         }
     }
+}
+
+/// Returns how many records of a topic are removed, or how many of those without a topic.
+///
+/// # Errors
+/// Fails if the cluster does not respond.
+pub(crate) async fn removed_record_count(client: &Client, topic: Option<&str>) -> Result<u64, CliError> {
+    if topic.is_some() {
+        return Ok(client.bounds(topic).await?.first.0);
+    }
+    let page = client.call(ListTopicsRequest { from: String::new(), limit: 1 }).await?;
+    Ok(page.topics.first().map_or(0, |unnamed| unnamed.first.0))
 }
 
 /// Returns a record as its producer wrote it, with its topic.

@@ -16,7 +16,8 @@
 //!
 //! A trim can delete records that `tail` has not read yet. If `tail` has printed nothing and was given no offset, it
 //! restarts at the first remaining record. If it reads a single producer, the sequence numbers show whether it missed a
-//! record. In all other cases it fails.
+//! record. In all other cases it fails, unless it has `--skip-trimmed`. Without an offset, a reader of several topics
+//! skips what they had removed when it started.
 //!
 //! `table`, the default on a terminal, is in `record_table.rs`. `text` prints each value on its own line, so that a
 //! line-based reader can separate the records of different producers. `raw` reproduces the input of one `append` byte
@@ -52,7 +53,7 @@ use sequor_cli_common::{
 };
 use sequor_client::{
     CallError, Client, TailRecord,
-    protocol::{LogBounds, Offset, ProducerId, RecordFilter, Sequence, TopicError},
+    protocol::{LogBounds, Offset, ProducerId, RecordFilter, RemovalId, Sequence, TopicError},
 };
 use tokio::time::timeout;
 
@@ -132,6 +133,10 @@ pub(crate) struct TailArgs {
     #[arg(long, value_name = "PREFIX")]
     key: Option<String>,
 
+    /// Continue with the remaining records, instead of exiting, if records are removed before they are read.
+    #[arg(long)]
+    skip_trimmed: bool,
+
     /// Output format. Default: table on a terminal, otherwise text.
     #[arg(short, long)]
     output: Option<TailFormat>,
@@ -178,7 +183,8 @@ fn parse_start_position(text: &str) -> Result<StartPosition, String> {
     }
 }
 
-fn parse_topic_selector(text: &str) -> Result<String, String> {
+/// Validates the name of a topic, a partition or a prefix.
+pub(crate) fn parse_topic_selector(text: &str) -> Result<String, String> {
     if text != "*" {
         parse_topic_name(text.strip_suffix('*').unwrap_or(text))?;
     }
@@ -247,13 +253,30 @@ impl TailArgs {
 
     fn start_position(&self, log: &LogBounds, since: Option<Offset>) -> StartPosition {
         let from = since.map(|offset| StartPosition::Offset(offset.max(log.first).0)).or(self.from);
-        from.unwrap_or(StartPosition::Newest(self.count.or(self.newest).unwrap_or(DEFAULT_COUNT)))
+        match from {
+            Some(StartPosition::Offset(offset)) if self.skip_trimmed && offset < log.first.0 => {
+                StartPosition::Start
+            }
+            Some(from) => from,
+            None => StartPosition::Newest(self.count.or(self.newest).unwrap_or(DEFAULT_COUNT)),
+        }
     }
 
     fn filter(&self) -> RecordFilter {
         let producer = self.producer.clone();
         let keys = self.key.clone().map(Into::into);
         RecordFilter { producer, keys, ..self.topic.as_deref().map(RecordFilter::topic).unwrap_or_default() }
+    }
+
+    /// Returns the filter with the removals that a reader skips if it starts at these bounds.
+    fn filter_at(&self, log: &LogBounds) -> RecordFilter {
+        self.filter().skipping_removals_up_to(if self.skip_trimmed {
+            RemovalId::ALL
+        } else if self.has_start_offset() {
+            RemovalId::NONE
+        } else {
+            log.last_removal
+        })
     }
 
     fn has_start_offset(&self) -> bool {
@@ -350,14 +373,14 @@ pub(crate) async fn run(mut args: TailArgs, global: &GlobalArgs) -> Result<(), C
 
         let mut range = args.range_to_print(&log, since)?;
         if let (StartPosition::Newest(count), false) =
-            (args.start_position(&log, since), args.filter().matches_all())
+            (args.start_position(&log, since), args.filter_at(&log).is_gapless())
         {
             range.first =
                 start_of_last_n_matches(&args.filter(), count, request_timeout, &client, &log).await?;
         }
 
         let mut output = TailOutput::new(&args);
-        let printed = print(&args, request_timeout, &client, (range, log.end, producer), &mut output).await;
+        let printed = print(&args, request_timeout, &client, (range, &log, producer), &mut output).await;
         // Also print the output that was produced before an error.
         let flushed = output.flush().await;
         let count = printed?;
@@ -379,15 +402,15 @@ pub(crate) async fn run(mut args: TailArgs, global: &GlobalArgs) -> Result<(), C
 /// Prints the records in a range, and returns how many it printed. Each read times out after `request_timeout`, except
 /// with `--follow`.
 ///
-/// `initial_end` is the end offset when the command started. If `--follow` reads a single producer,
+/// `initial` has the bounds when the command started. If `--follow` reads a single producer,
 /// `initial_producer_state` holds its id and its next sequence number at that time.
 async fn print(
     args: &TailArgs,
     request_timeout: Duration,
     client: &Client,
-    (PrintRange { first, end, max_records }, initial_end, initial_producer_state): (
+    (PrintRange { first, end, max_records }, initial, initial_producer_state): (
         PrintRange,
-        Offset,
+        &LogBounds,
         Option<(ProducerId, Sequence)>,
     ),
     output: &mut TailOutput<'_>,
@@ -398,8 +421,7 @@ async fn print(
     }
 
     let reader = StdoutCloseWatcher::start();
-    let filter =
-        args.filter().skipping_removed_before(if args.has_start_offset() { first } else { initial_end });
+    let mut filter = args.filter_at(initial);
     let mut tail = client.tail_filtered(first, filter.clone()).await?;
     let mut last_sequence = None;
     while count < max_records {
@@ -420,12 +442,21 @@ async fn print(
         let batch = match batch {
             Ok(Some(batch)) => batch,
             Ok(None) => break,
+            Err(error) if !error.is_trimmed() => return Err(error.into()),
             Err(error) => {
-                let Some(left) = error.trimmed_before() else { return Err(error.into()) };
-                let may_restart = count == 0 && left <= initial_end && !args.has_start_offset();
+                let left = error.trimmed_before().unwrap_or(tail.position());
+                let may_restart = count == 0
+                    && tail.position() < initial.end
+                    && left <= initial.end
+                    && !args.has_start_offset();
                 let next =
-                    last_sequence.max(initial_producer_state.filter(|_| tail.position() >= initial_end));
-                if !may_restart && !has_no_gap_after_trim(client, &filter, next, left).await? {
+                    last_sequence.max(initial_producer_state.filter(|_| tail.position() >= initial.end));
+                let last_removal = client.end().await?.last_removal;
+                if args.skip_trimmed || may_restart || has_read_whole_producer(client, &filter, next).await {
+                    filter.last_skipped_removal = filter.last_skipped_removal.max(last_removal);
+                } else if left == tail.position() {
+                    return Err(removed_error(left));
+                } else if !has_no_gap_after_trim(client, &filter, next, left).await? {
                     return Err(trimmed_error(&filter, tail.position(), left));
                 }
                 tail = client.tail_filtered(left, filter.clone()).await?;
@@ -445,6 +476,16 @@ async fn print(
     Ok(count)
 }
 
+/// Returns whether the filter's single producer has written nothing from the id and sequence number `next` on.
+async fn has_read_whole_producer(
+    client: &Client,
+    filter: &RecordFilter,
+    next: Option<(ProducerId, Sequence)>,
+) -> bool {
+    let (Some(name), Some(next)) = (filter.single_producer_name(), next) else { return false };
+    client.producers().get(name).await.ok().flatten().is_some_and(|it| (it.id, it.next) == next)
+}
+
 /// Returns whether a trim removed no unread records of the filter's single producer. `next` is the producer id and
 /// sequence number that the reader expects next, and `first` is the log's first offset after the trim.
 async fn has_no_gap_after_trim(
@@ -453,10 +494,7 @@ async fn has_no_gap_after_trim(
     next: Option<(ProducerId, Sequence)>,
     first: Offset,
 ) -> Result<bool, CliError> {
-    let (Some(name), Some(next)) = (filter.single_producer_name(), next) else { return Ok(false) };
-    if client.producers().get(name).await.ok().flatten().is_some_and(|it| (it.id, it.next) == next) {
-        return Ok(true);
-    }
+    let Some(next) = filter.single_producer_name().and(next) else { return Ok(false) };
     let end = client.bounds(filter.topic.as_deref()).await?.end;
     let mut all = client.tail_filtered(first, RecordFilter { keys: None, ..filter.clone() }).await?;
     let following = all.next_batch_before(end).await?;
@@ -465,16 +503,25 @@ async fn has_no_gap_after_trim(
     }))
 }
 
+/// Returns the error for a reader of several topics, one of which has removed records from an offset on.
+fn removed_error(from: Offset) -> CliError {
+    CliExitCode::Precondition.with_message(format!(
+        "a topic has removed records from offset {from} on before they were read. `--from {from} --skip-trimmed` \
+         continues with the remaining records"
+    ))
+}
+
 /// Returns the error for a reader that may have missed the records between two offsets because of a trim.
 fn trimmed_error(filter: &RecordFilter, from: Offset, first: Offset) -> CliError {
+    let skip_flag = if filter.topic.is_some() { "" } else { " --skip-trimmed" };
     let filter_note = if filter.matches_all() {
         ""
     } else {
         ". They may not have matched the filter: the brokers count matching records only for consumer groups"
     };
     CliExitCode::Precondition.with_message(format!(
-        "the records from offset {from} to {} were trimmed before they were read{filter_note}. `--from {first}` \
-         continues after them",
+        "the records from offset {from} to {} were trimmed before they were read{filter_note}. `--from {first}\
+         {skip_flag}` continues after them",
         first.0 - 1
     ))
 }
@@ -496,6 +543,7 @@ mod tests {
             revision: Revision(0),
             timeline: Timeline::default(),
             topic_id: None,
+            last_removal: RemovalId::NONE,
         };
         let offset = |text| parse_start_position(text).unwrap().resolve_offset(&log).map(|offset| offset.0);
         assert_eq!(

@@ -2,12 +2,10 @@
 
 use std::num::NonZeroU32;
 
-use bytesize::ByteSize;
 use sequor_cli_common::{
     connection,
     exit_codes::{CliError, CliExitCode},
     global_flags::{GlobalArgs, OutputFormat, parse_number},
-    reports::topics::TopicSummary,
     terminal::{
         buffered_stdout,
         cluster_wait_notice::{self, WaitNoticeDelay},
@@ -16,22 +14,23 @@ use sequor_cli_common::{
     },
 };
 use sequor_client::{
-    CallError, Client, Offset, TopicInfo, TopicRetention,
+    CallError, Client, Offset, RetentionScope, TopicInfo, TopicRetention,
     protocol::{TopicError, check_topic_name, partition},
 };
 
 use super::{
+    retention::{ConfirmationArgs, change_retention, parse_retention},
     topic_report::{describe_topic, fetch_summary, list_topics},
     trim::UnprocessedArgs,
 };
 
-const RETENTION_HELP: &str = "How long the topic keeps its records: `log` (as long as the log does), `forever`, an age \
-such as 7d, a size such as 10GB, or both, as in 7d,10GB";
+const RETENTION_HELP: &str = "How long the topic keeps its records: `inherit` (see `sequor retention`), `forever`, \
+an age such as 7d, a size such as 10GB, or both, as in 7d,10GB";
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 A topic is a label on records in the one log. It has its own offsets, from 0 and without gaps, and can have its own \
-retention. `sequor append --topic` creates a topic with the log's retention.
+retention. `sequor append --topic` creates a topic that inherits its retention: see `sequor retention`.
 
 Examples:
   sequor topic create audit --retention forever
@@ -55,7 +54,7 @@ Examples:
         /// Name of the topic: 1 to 255 bytes without spaces, control characters, `*` or `#`.
         #[arg(value_parser = parse_topic_name)]
         name: String,
-        #[arg(long, help = RETENTION_HELP, default_value = "log", value_parser = parse_retention)]
+        #[arg(long, help = RETENTION_HELP, default_value = "inherit", value_parser = parse_retention)]
         retention: TopicRetention,
         /// Number of partitions for Kafka clients, up to 1024. Default: 1.
         #[arg(long, value_name = "N")]
@@ -89,8 +88,8 @@ Examples:
     },
     /// Change the retention of a topic, or add partitions.
     #[command(after_help = "\
-Records that the new retention does not keep are removed, even if a consumer group has not processed them. So every \
-retention except `forever` requires --yes.
+Records that the new retention does not keep are removed, even if a consumer group has not processed them. So a \
+shorter retention shows what it would delete, and requires --yes.
 
 Exit code 3: there is no such topic.
 
@@ -106,14 +105,11 @@ Examples:
         /// The new number of partitions. It cannot be lowered.
         #[arg(long, value_name = "N", conflicts_with = "retention")]
         partitions: Option<NonZeroU32>,
-        /// Confirm a retention that may remove records.
-        #[arg(long)]
-        yes: bool,
+        #[command(flatten)]
+        confirmation: ConfirmationArgs,
     },
     /// Remove the oldest records of a topic, and print its new first offset.
     #[command(after_help = "\
-Readers of the whole log still get the records until the log is trimmed.
-
 Exit code 3: there is no such topic or offset, or a consumer group has not processed the records.
 
 Examples:
@@ -130,8 +126,6 @@ Examples:
     },
     /// Delete a topic. A later append creates a new one, which starts at offset 0.
     #[command(after_help = "\
-Readers of the whole log still get the records until the log is trimmed.
-
 Exit code 3: there is no such topic, or a consumer group reads it.
 
 Examples:
@@ -154,37 +148,6 @@ pub(crate) fn parse_topic_name(text: &str) -> Result<String, String> {
 /// Validates the name of a topic or partition to which a command appends.
 pub(crate) fn parse_stored_topic_name(text: &str) -> Result<String, String> {
     parse_topic_name(partition::stored_name(text))
-}
-
-pub(crate) fn parse_retention(text: &str) -> Result<TopicRetention, String> {
-    match text {
-        "log" => return Ok(TopicRetention::Log),
-        "forever" => return Ok(TopicRetention::FOREVER),
-        _ => {}
-    }
-
-    let mut age_ms = None;
-    let mut bytes = None;
-    for limit in text.split(',').map(str::trim) {
-        let (slot, value) = if limit.ends_with('B') {
-            (&mut bytes, limit.parse::<ByteSize>().ok().map(|size| size.as_u64()))
-        } else if limit.ends_with('M') {
-            // humantime reads `M` as months, but a user is more likely to mean megabytes.
-            (&mut age_ms, None)
-        } else {
-            (
-                &mut age_ms,
-                humantime::parse_duration(limit).ok().and_then(|age| age.as_millis().try_into().ok()),
-            )
-        };
-        if value.is_none_or(|value| value == 0 || slot.replace(value).is_some()) {
-            return Err(
-                "expected log, forever, an age such as 7d, a size such as 10GB (in capitals), or both, as in 7d,10GB"
-                    .into(),
-            );
-        }
-    }
-    Ok(TopicRetention::Own { age_ms, bytes })
 }
 
 pub(crate) async fn run(args: TopicArgs, global: &GlobalArgs) -> Result<(), CliError> {
@@ -211,15 +174,8 @@ pub(crate) async fn run(args: TopicArgs, global: &GlobalArgs) -> Result<(), CliE
                 }
                 Ok(())
             }
-            TopicCommand::Alter { name, retention: Some(retention), yes, .. } => {
-                let topic = fetch_summary(&client, &name).await?;
-                if !yes && ![TopicRetention::FOREVER, topic.retention()].contains(&retention) {
-                    return Err(confirmation_required_error(
-                        "altered: the new retention may remove some of",
-                        &topic,
-                    ));
-                }
-                Ok(client.topics().set_retention(&name, retention).await.map(drop)?)
+            TopicCommand::Alter { name, retention: Some(retention), confirmation, .. } => {
+                change_retention(&client, &RetentionScope::Topic(name), retention, confirmation).await
             }
             TopicCommand::Trim { name, before, unprocessed } => {
                 let trimmed = client.topics().trim(&name, Offset(before), unprocessed.policy()).await;
@@ -228,7 +184,10 @@ pub(crate) async fn run(args: TopicArgs, global: &GlobalArgs) -> Result<(), CliE
             TopicCommand::Delete { name, yes } => {
                 let topic = fetch_summary(&client, &name).await?;
                 if !yes {
-                    return Err(confirmation_required_error("deleted: that would remove", &topic));
+                    let name = sanitize(&topic.name);
+                    let records = format_ungrouped_count(topic.record_count(), "record");
+                    return Err(CliExitCode::Usage.with_message(format!(
+"the topic {name} was not deleted: that would remove its {records}. Pass --yes to confirm")));
                 }
                 super::require_decodable_groups(&client).await?;
                 // Succeed even if the topic no longer exists: another client may have deleted it first.
@@ -241,13 +200,6 @@ pub(crate) async fn run(args: TopicArgs, global: &GlobalArgs) -> Result<(), CliE
     Ok(())
 }
 
-fn confirmation_required_error(what: &str, topic: &TopicSummary) -> CliError {
-    let name = sanitize(&topic.name);
-    let records = format_ungrouped_count(topic.record_count(), "record");
-    CliExitCode::Usage
-        .with_message(format!("the topic {name} was not {what} its {records}. Pass --yes to confirm"))
-}
-
 /// Returns the state of the topic with this name.
 ///
 /// # Errors
@@ -258,24 +210,4 @@ pub(crate) async fn find_topic(client: &Client, name: &str) -> Result<TopicInfo,
         .get(name)
         .await?
         .ok_or_else(|| CallError::Rejected(TopicError::NotFound.into_rejection(name)).into())
-}
-
-#[cfg(test)]
-mod tests {
-    use sequor_cli_common::reports::topics::format_retention;
-
-    use super::*;
-
-    #[test]
-    fn retention_is_a_word_or_one_limit_of_each_kind() {
-        let own = |age_ms, bytes| Ok(TopicRetention::Own { age_ms, bytes });
-        assert_eq!(parse_retention("7d"), own(Some(604_800_000), None));
-        assert_eq!(parse_retention("2MiB,1m"), own(Some(60_000), Some(2 << 20)));
-        for text in ["log", "forever", "7days, 2.00 MiB", "10.0 GB"] {
-            assert_eq!(format_retention(parse_retention(text).unwrap()), text);
-        }
-        for ambiguous in ["", "100", "0s", "10M", "1d,2d", "-1", "forever,1d", "1XB"] {
-            assert!(parse_retention(ambiguous).is_err(), "{ambiguous}");
-        }
-    }
 }

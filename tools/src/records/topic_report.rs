@@ -3,7 +3,11 @@
 use sequor_cli_common::{
     exit_codes::CliError,
     global_flags::OutputFormat,
-    reports::topics::{TopicJson, TopicSummary},
+    reports::{
+        largest_topics::{describe_topic_size, fetch_topics_by_size},
+        log_pins::REMOVE_RECORDS_ADVICE,
+        topics::{TopicJson, TopicSummary},
+    },
     terminal::{
         buffered_stdout::{self, BufferedStdout},
         humanize::{self, format_timestamp, format_ungrouped_count},
@@ -12,7 +16,7 @@ use sequor_cli_common::{
     },
 };
 use sequor_client::{
-    CallError, Client, Offset, TopicErasure, TopicInfo, TopicRetention,
+    CallError, Client, Offset, TopicErasure, TopicRetention,
     protocol::{SUBTOPIC_SEPARATOR, TopicError},
 };
 use serde::Serialize;
@@ -35,7 +39,7 @@ fn to_row(topic: &TopicSummary) -> [String; 8] {
         offset(topic.end_offset),
         topic.records.to_string(),
         humanize::format_bytes(topic.bytes),
-        topic.retention,
+        format!("{} ({})", topic.retention, sanitize(&topic.retention_source)),
         topic.last_write_ms.map_or_else(|| "-".to_owned(), |ms| format_timestamp(ms.cast_signed())),
     ]
 }
@@ -73,19 +77,18 @@ struct DescriptionJson<'a> {
     erasure_delayed_by: Option<&'a str>,
 }
 
-/// Topics with their own retention can delay an erasure once they hold this many bytes: half of the smallest segment.
+/// Topics can delay an erasure once they hold this many bytes: half of the smallest segment.
 const DELAYING_BYTES_MIN: u64 = 4 << 20;
 
-/// Returns the largest topic with its own retention, if such topics may keep old segments on disk. Returns `None` if
-/// the client may not list the topics.
-async fn find_topic_delaying_erasure(client: &Client, erasure: TopicErasure) -> Option<TopicInfo> {
+/// Returns the largest topic, if retained records may keep old segments on disk. Returns `None` if the client may not
+/// list the topics.
+async fn find_topic_delaying_erasure(client: &Client, erasure: TopicErasure) -> Option<TopicSummary> {
     if erasure == TopicErasure::Done {
         return None;
     }
-    let mut topics = client.topics().list("").await.ok()?;
-    topics.retain(|topic| topic.retention != TopicRetention::Log);
-    let kept_bytes: u64 = topics.iter().map(|topic| topic.bytes).sum();
-    topics.into_iter().max_by_key(|topic| topic.bytes).filter(|_| kept_bytes >= DELAYING_BYTES_MIN)
+    let topics = fetch_topics_by_size(client).await.ok()?;
+    let kept_bytes: u64 = topics.iter().map(TopicSummary::bytes).sum();
+    topics.into_iter().next().filter(|_| kept_bytes >= DELAYING_BYTES_MIN)
 }
 
 /// Returns a word for machines and a sentence that say when removed records leave the disks.
@@ -103,20 +106,9 @@ fn erasure_status_and_message(topic: &TopicSummary, erasure: TopicErasure) -> (&
             };
             ("scheduled", format!("{stays} for up to about {time}"))
         }
-        TopicErasure::AfterAppends => {
-            ("after-appends", format!("{stays} until new records push them out of `keep_bytes`"))
+        TopicErasure::Blocked => {
+            ("blocked", format!("blocked: {stays}, because most of the log up to them is retained data"))
         }
-        TopicErasure::AfterTrim(offset) => (
-            "never",
-            format!(
-                "never: {stays}, unless you set `keep_hours` or run `sequor trim --before {offset}`. Both also remove \
-                 the records without a topic, and those of all topics with the log's retention"
-            ),
-        ),
-        TopicErasure::Blocked => (
-            "never",
-            format!("never: {stays}, because their segments hold data that is kept. See `sequor check`"),
-        ),
     }
 }
 
@@ -133,11 +125,10 @@ pub(super) async fn describe_topic(
     let (word, sentence) = erasure_status_and_message(&topic, erasure);
     let delaying = find_topic_delaying_erasure(client, erasure).await;
     let delay = delaying.as_ref().map(|kept| {
-        let name = sanitize(&kept.display_name());
-        let size = humanize::format_bytes(kept.bytes);
         let text = format!(
-            "a segment with kept records stays until more has been trimmed than topics keep. The topic {name} keeps \
-             {size}: trim it, or wait for more records to pass through the log"
+            "old segments stay until they have more garbage than retained data, such as the {}. \
+             {REMOVE_RECORDS_ADVICE}",
+            describe_topic_size(kept)
         );
         ("delay", text)
     });

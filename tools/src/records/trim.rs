@@ -1,4 +1,4 @@
-//! `sequor trim`: deletes the oldest records, and waits until their disk space is free.
+//! `sequor trim`: deletes the oldest records without a topic, and waits until their disk space is free.
 //!
 //! After a trim, the brokers relocate what is still needed, write checkpoints and delete segments. This command polls
 //! them until they have finished, and then reports what pins the remaining segments.
@@ -35,24 +35,26 @@ const FULL_DISK_IDLE_TIME: Duration = Duration::from_secs(3);
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
-Trimmed records can no longer be read. If a consumer group has not processed all of them, the command does nothing, \
-lists the groups, and requires --keep-unread or --yes. Nothing else changes: offsets stay the same, and the brokers \
-still deduplicate the writes of each producer. A topic with its own retention keeps its records.
+Topics keep their records: `sequor topic trim` deletes those. If a consumer group has not processed all of the \
+records, the command does nothing, lists the groups, and requires --keep-unread or --yes. Offsets stay the same, and \
+the brokers still deduplicate the writes of each producer.
+
+Brokers reclaim disk space without this command, but leave their newest entries in place while they have room. A trim \
+lets them reclaim all garbage before the offset at once, so the next backup may not overlap the previous one.
 
 The command waits until the brokers have deleted the unneeded segments, and prints the freed space on stderr. \
-Brokers delete only whole segments (`segment_bytes`, 64 MiB by default), and never the newest one. With `--no-wait`, \
-they do so in the background. `--before 0` deletes no record, and only frees what the brokers no longer need.
+Brokers delete only whole segments, and never the newest one. With `--no-wait`, they do so in the background.
 
-For automatic retention by size or age, set `keep_bytes` or `keep_hours` in the brokers' configuration.
+To delete records automatically by age or size, see `sequor retention`.
 
-Prints the first offset that can still be read.
+Prints the offset up to which the records are deleted.
 
 Examples:
   sequor trim --before 1000000
   sequor trim --before 1000000 --keep-unread
   sequor trim --before 1000000 --yes")]
 pub(crate) struct TrimArgs {
-    /// Delete the records before this offset.
+    /// Delete the records without a topic before this log offset.
     #[arg(long, value_name = "OFFSET", value_parser = parse_number)]
     before: u64,
     #[command(flatten)]
@@ -168,10 +170,10 @@ impl TrimProgress {
         }
 
         if self.is_disk_full {
-            text += ", and its log still cannot grow";
+            text += ", and still has no space for appends";
         }
 
-        for pin in self.retention.pins.iter().filter(|pin| pin.holder != LogPinHolder::Records) {
+        for pin in self.retention.pins.iter().filter(|pin| pin.holder != LogPinHolder::Window) {
             let (holder, advice) = pin_holder_name_and_advice(pin.holder);
             text += &format!(". It keeps {} MiB for {holder}: {advice}", pin.bytes >> 20);
         }

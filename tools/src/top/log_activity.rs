@@ -8,7 +8,7 @@ use sequor_cli_common::{
     terminal::sanitize::printable_excerpt,
 };
 use sequor_client::{
-    Client, TailRecord,
+    Client, RecordFilter, RemovalId, TailRecord,
     protocol::{ListTopicsRequest, Offset, ProducerInfo, TopicInfo},
 };
 use tokio::time::timeout;
@@ -35,6 +35,8 @@ pub(super) struct LogActivity {
     pub(super) newest_records: Vec<TailRecord>,
     /// Why the records could not be read.
     pub(super) records_error: Option<String>,
+    /// The newest removal when the records were read.
+    last_removal: RemovalId,
 }
 
 impl LogActivity {
@@ -59,12 +61,16 @@ impl LogActivity {
     pub(super) async fn refresh_newest_records(&mut self, client: &Client) {
         let read = async {
             let log = client.end().await?;
+            if std::mem::replace(&mut self.last_removal, log.last_removal) != log.last_removal {
+                self.newest_records.clear();
+            }
             let first = Offset(log.end.0.saturating_sub(RECORDS_MAX)).max(log.first);
             let mut records: Vec<_> =
                 self.newest_records.iter().filter(|it| it.offset >= first).cloned().collect();
             let from = records.last().map_or(first, |newest| newest.offset.plus(1));
             if from < log.end {
-                let mut tail = client.tail(from).await?;
+                let filter = RecordFilter::default().skipping_removals_up_to(RemovalId::ALL);
+                let mut tail = client.tail_filtered(from, filter).await?;
                 while let Some(record) = tail.next_before(log.end).await? {
                     records.push(record);
                 }

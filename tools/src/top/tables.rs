@@ -338,7 +338,7 @@ fn topic_row(topic: &TopicInfo, now_ms: i64) -> (TopRow, [String; 6]) {
     let records = format_thousands(topic.record_count());
     let end = format_thousands(topic.end.0);
     let size = humanize::format_bytes(topic.bytes);
-    let retention = format_retention(topic.retention);
+    let retention = format_retention(topic.effective_retention);
     let last_write_ms = topic.last_write_ms.map(u64::cast_signed);
     let details = vec![
         ("first offset", format_thousands(topic.first.0)),

@@ -122,3 +122,31 @@ async fn reads_report_the_end_a_cached_page_and_offsets_out_of_range() {
     assert_eq!(get(&end.replace("3_", "4_")).await.status, 400);
     cluster.stop().await.unwrap();
 }
+
+#[test]
+async fn pages_of_the_log_skip_only_what_was_removed_before_the_first() {
+    let cluster = Cluster::start(1).await.unwrap();
+    let gateway = Gateway::start(&cluster);
+    let http = Http::new();
+    let client = Client::connect(&cluster.client_config()).await.unwrap();
+    let url = format!("{}/v1/log", gateway.url);
+    let get = async |offset: &str| http.send(Request::get(format!("{url}?offset={offset}")), "").await;
+    let producer = client.producer("p").open().await.unwrap();
+    let half_page = "x".repeat(600_000);
+    for (topic, value) in
+        [("a", &*half_page), ("a", &*half_page), ("early", "1"), ("late", "2"), ("early", "3")]
+    {
+        producer.append(sequor_client::Record::new(value.to_owned()).with_topic(topic)).await.unwrap();
+    }
+    client.topics().delete("early").await.unwrap();
+
+    let first = get("-1").await;
+    let next = first.header("stream-next-offset").unwrap();
+    let second = get(next).await;
+    assert_eq!((&*second.body, second.header("stream-up-to-date")), ("[2]", Some("true")));
+    assert_eq!(second.header("stream-next-offset"), get("now").await.header("stream-next-offset"));
+
+    client.topics().delete("late").await.unwrap();
+    assert_eq!(get(next).await.status, 410);
+    cluster.stop().await.unwrap();
+}

@@ -95,12 +95,20 @@ define_bugs! {
     TopicEndNotCompared,
     /// A subscription continues in a new topic with the same name.
     TopicIdIgnored,
-    /// A reader of a topic prefix is not told that it has missed removed records.
+    /// A reader of several topics is not told that it has missed removed records.
     PrefixSkipsRemoved,
     /// A broker deletes segments whose records a topic keeps.
     TopicsNotRetained,
-    /// The log's first offset moves before the topics are trimmed.
-    TrimIgnoresTopics,
+    /// A change of the rules replaces the retention of topics that have their own.
+    RuleOverridesOwnRetention,
+    /// Readers of several topics are not told that a deleted topic had unread records.
+    DeletionIsNoRemoval,
+    /// A scan of the window delivers records that their topic has removed.
+    ScanDeliversRemoved,
+    /// A reader of the whole log skips the records before the window.
+    ReaderSkipsToWindow,
+    /// A relocation copies whole extents, although they exceed the free space.
+    RelocationIgnoresBudget,
     /// A broker deletes segments with the batches of an open transaction.
     StagedBatchesNotRetained,
     /// A broker deletes segments with the staged batches of a commit that is not trimmed.

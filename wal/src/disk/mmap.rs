@@ -27,7 +27,7 @@ use rustix::io::Errno;
 
 pub use super::fs_helpers::OpenDirError;
 use super::{
-    Disk, FixedSizeFile, OsResource, PAGE_BYTES, check_range,
+    Disk, FixedSizeFile, OsResource, PAGE_BYTES, SMALL_FILE_BYTES_MAX, check_range,
     fs_helpers::{self, LOCK, TEMPORARY_SUFFIX},
     resource_limits::RemainingOsResources,
     space_reserve::SpaceReserve,
@@ -61,6 +61,8 @@ const FIRST_EXTENT_BYTES: u64 = 64 << 10;
 const STAT_BLOCK_BYTES: u64 = 512;
 /// Maximum number of buffers that Linux and macOS accept in one vectored write (`IOV_MAX`).
 const CHUNKS_MAX: usize = 1024;
+/// [`Disk::read_mapped`] copies a file of fewer bytes.
+const MAPPED_BYTES_MIN: u64 = 1 << 20;
 
 /// A directory on a real file system, exclusively locked by this process.
 #[derive(Debug)]
@@ -89,6 +91,23 @@ struct MmapRegion {
     map: Bytes,
     allocated_bytes: AtomicU64,
     directory: Arc<Directory>,
+}
+
+/// The content of a mapped file. Another thread unmaps it, because that frees all blocks of a deleted file.
+struct MappedContent(Option<Mmap>);
+
+impl AsRef<[u8]> for MappedContent {
+    fn as_ref(&self) -> &[u8] {
+        self.0.as_deref().unwrap_or_default()
+    }
+}
+
+impl Drop for MappedContent {
+    fn drop(&mut self) {
+        let map = self.0.take();
+        // If no thread can start, this one drops the closure with the map.
+        let _detached = thread::Builder::new().name("sequor-unmap".into()).spawn(move || drop(map));
+    }
 }
 
 impl MmapDisk {
@@ -320,6 +339,20 @@ impl Disk for MmapDisk {
 
     fn read(&self, name: &str) -> io::Result<Option<Bytes>> {
         fs_helpers::read_small_file(&self.file_path(name))
+    }
+
+    fn read_mapped(&self, name: &str) -> io::Result<Option<Bytes>> {
+        let mut file = match File::open(self.file_path(name)) {
+            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
+            file => file?,
+        };
+        if !(MAPPED_BYTES_MIN..=SMALL_FILE_BYTES_MAX).contains(&file.metadata()?.len()) {
+            return self.read(name);
+        }
+
+        // A read reports an unreadable sector as an error, whereas a page fault would raise a signal.
+        io::copy(&mut file, &mut io::sink())?;
+        Ok(Some(Bytes::from_owner(MappedContent(Some(map_for_reading(&file)?)))))
     }
 
     fn replace_with(&self, name: &str, chunks: &[&[u8]], priority: &IoPriority) -> io::Result<()> {

@@ -103,6 +103,15 @@ pub trait Disk: Send + Sync + Debug {
     /// Returns `InvalidData` if the file exceeds [`SMALL_FILE_BYTES_MAX`], or any other file system error.
     fn read(&self, name: &str) -> io::Result<Option<Bytes>>;
 
+    /// Like [`Self::read`], but may map a large file, so that its content takes only page cache. An access can then
+    /// block, and the file keeps its disk space until the content is dropped. Only [`Self::replace`] may change it.
+    ///
+    /// # Errors
+    /// Fails in the same cases as [`Self::read`].
+    fn read_mapped(&self, name: &str) -> io::Result<Option<Bytes>> {
+        self.read(name)
+    }
+
     /// Atomically replaces the content of a file: writes a temporary file, syncs it, renames it, and syncs the
     /// directory.
     ///

@@ -45,6 +45,10 @@ impl Disk for VirtualSubdirectory {
         self.disk.read(&self.prefixed_name(name))
     }
 
+    fn read_mapped(&self, name: &str) -> io::Result<Option<Bytes>> {
+        self.disk.read_mapped(&self.prefixed_name(name))
+    }
+
     fn replace_with(&self, name: &str, chunks: &[&[u8]], priority: &IoPriority) -> io::Result<()> {
         self.disk.replace_with(&self.prefixed_name(name), chunks, priority)
     }

@@ -92,12 +92,13 @@ impl Checkpoint {
     }
 
     /// Returns the raw, unverified content of the checkpoint file at `index`, or `None` if the file does not exist.
+    /// A large file is [mapped](Disk::read_mapped), and not copied.
     ///
     /// # Errors
     /// Returns [`CheckpointError::File`] if the file cannot be read.
     pub fn read_raw(disk: &dyn Disk, index: Index) -> Result<Option<Bytes>, CheckpointError> {
         let name = file_name(index);
-        disk.read(&name).map_err(|source| MultiSectionFileError::from_read(&name, source).into())
+        disk.read_mapped(&name).map_err(|source| MultiSectionFileError::from_read(&name, source).into())
     }
 
     /// Atomically writes `content` as the checkpoint file at `index`, without verifying it. [`Self::load`] verifies it.

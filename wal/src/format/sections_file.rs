@@ -229,7 +229,8 @@ impl MultiSectionFile {
                 if chunk.len() < COPIED_BYTES_MAX {
                     bytes.put_slice(chunk);
                 } else {
-                    chunks.extend([bytes.split().freeze(), chunk.clone()]);
+                    chunks.extend((!bytes.is_empty()).then(|| bytes.split().freeze()));
+                    chunks.push(chunk.clone());
                 }
             }
         }

@@ -97,6 +97,8 @@ pub(crate) enum FaultProfileArg {
     Congested,
     /// Short runs with many staged transactions, trims and restores, and all faults of `swarm`.
     Transactions,
+    /// Short runs on volumes that the retained records can fill, and all faults of `swarm`.
+    Space,
     /// No faults.
     Quiet,
 }
@@ -112,6 +114,7 @@ impl From<FaultProfileArg> for sequor_sim::FaultProfile {
             FaultProfileArg::Narrow => Self::Narrow,
             FaultProfileArg::Congested => Self::Congested,
             FaultProfileArg::Transactions => Self::Transactions,
+            FaultProfileArg::Space => Self::Space,
             FaultProfileArg::Quiet => Self::Quiet,
         }
     }
@@ -128,6 +131,7 @@ fn replay_command(seed: u64, profile: FaultProfileArg) -> String {
         FaultProfileArg::Narrow => " --profile narrow",
         FaultProfileArg::Congested => " --profile congested",
         FaultProfileArg::Transactions => " --profile transactions",
+        FaultProfileArg::Space => " --profile space",
         FaultProfileArg::Quiet => " --profile quiet",
     };
     format!("sequor-lab simulate --replay {seed}{profile}")

@@ -141,7 +141,11 @@ impl SimWorld {
         let brokers = self.broker_ids();
         let (shortest_us, longest_us) = self.network.conditions.delay_range_us;
         let Some(machine) = self.machine_if_same_boot(broker, boot) else { return Ok(()) };
+        machine.measured_free_bytes = machine.disk().free_bytes();
         let Some(core) = &mut machine.core else { return Ok(()) };
+        if let Some(free_bytes) = machine.measured_free_bytes {
+            core.set_free_disk_bytes(machine.clock.local_time(now), free_bytes);
+        }
 
         if now >= machine.next_rtt_sample_at {
             machine.next_rtt_sample_at = now + ROUND_TRIP_SAMPLE_INTERVAL_US;
@@ -347,6 +351,9 @@ impl SimWorld {
         let machine = &self.machines[machine_index(broker)];
         let Some(core) = &machine.core else { return Ok(()) };
         self.invariant_checker.check_broker(broker, core, &self.machines, &mut self.coverage)?;
+        if let Some(free_bytes) = machine.measured_free_bytes {
+            self.recorder.topic_checker.record_free_bytes(core, free_bytes);
+        }
         if !self.invariant_checker.skips_entry_payloads {
             self.recorder.topic_checker.check_broker(
                 broker,

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use rand_chacha::{ChaCha8Rng, rand_core::Rng};
 use sequor_broker::core::{
     BackupReadTask, BrokerCore, CHECKPOINTS_KEPT, CoreSettings, CoreStartupState, DiskReadTask, RaftTiming,
-    RetentionPolicy, SaveCheckpointError, VoteRecovery, applied_state::snapshot::SnapshotReceiver,
+    SaveCheckpointError, VoteRecovery, WindowLimits, applied_state::snapshot::SnapshotReceiver,
     time::MonotonicTime,
 };
 use sequor_protocol::{BrokerId, ClusterId, Incarnation, Timeline};
@@ -38,14 +38,17 @@ const SLOW_SYNC_US: (u64, u64) = (200_000, 500_000);
 /// Latency of a hanging disk, in microseconds.
 const HUNG_DISK_US: (u64, u64) = (50_000, 2_000_000);
 
-/// The settings of a simulated broker: sizes of its log, timers, and retention.
+/// The settings of a simulated broker: sizes of its log, timers, window and volume.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct MachineConfig {
     pub(crate) segment_bytes: u64,
     pub(crate) block_bytes_max: usize,
+    pub(crate) block_alignment: u32,
     pub(crate) tick_us: u64,
     pub(crate) timing: RaftTiming,
-    pub(crate) retention: RetentionPolicy,
+    pub(crate) window: WindowLimits,
+    /// The size of the volume until the faults end. The broker does not measure an unlimited one.
+    pub(crate) volume_bytes: Option<u64>,
 }
 
 impl MachineConfig {
@@ -54,9 +57,11 @@ impl MachineConfig {
     pub(crate) const SMALL: Self = Self {
         segment_bytes: 48 << 10,
         block_bytes_max: 16 << 10,
+        block_alignment: 4096,
         tick_us: 10_000,
         timing: RaftTiming { heartbeat_ticks: 3, election_ticks: 15 },
-        retention: RetentionPolicy { keep_bytes: None, age_ms: None },
+        window: WindowLimits::DEFAULT,
+        volume_bytes: None,
     };
 
     /// The timers of `SMALL`, with segments that can hold the largest entry.
@@ -66,6 +71,7 @@ impl MachineConfig {
         sequor_wal::LogSettings {
             segment_bytes: self.segment_bytes,
             block_bytes_max: self.block_bytes_max,
+            alignment: self.block_alignment,
             ..sequor_wal::LogSettings::default()
         }
     }
@@ -76,6 +82,8 @@ const CHECKPOINT_ENTRIES: u64 = 60;
 /// A checkpoint lists all segments, so it gets more expensive as the log grows. The interval between checkpoints is
 /// therefore at least the log's length divided by this value.
 const CHECKPOINT_GROWTH_DIVISOR: u64 = 256;
+/// The size of a limited volume after the faults, in bytes.
+const ENLARGED_VOLUME_BYTES: u64 = 1 << 30;
 
 /// How a broker crashes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -102,6 +110,8 @@ pub(crate) struct SimMachine {
     pub(crate) clock: SimClock,
     pub(super) config: MachineConfig,
     disk: MemoryDisk,
+    /// The free space at the last tick, if the volume is limited.
+    pub(super) measured_free_bytes: Option<u64>,
     initial_state: CoreStartupState,
     /// Entries between two checkpoints; `None` if the broker writes none.
     pub(crate) checkpoint_interval_entries: Option<u64>,
@@ -194,12 +204,14 @@ impl SimMachine {
         clock: SimClock,
     ) -> Self {
         let disk = MemoryDisk::new();
+        disk.set_capacity(config.volume_bytes);
         BrokerIdentity::create(&disk, &identity(id, None)).expect("the directory is empty");
         Self {
             id,
             clock,
             config,
             disk,
+            measured_free_bytes: None,
             initial_state: CoreStartupState::initial(CLUSTER, initial_config),
             checkpoint_interval_entries: Some(CHECKPOINT_ENTRIES),
             newest_checkpoint_index: 0,
@@ -327,7 +339,7 @@ impl SimMachine {
             tick_us: self.config.tick_us,
             timing: self.config.timing,
             feature_level: sequor_state::entry_effects::FEATURE_LEVEL,
-            retention: self.config.retention,
+            window: self.config.window,
             seed,
         }
     }
@@ -498,6 +510,8 @@ impl SimMachine {
     /// Ends all disk faults and injected panics. Existing corruption remains.
     pub(crate) fn clear_faults(&mut self) {
         self.disk.set_full(false);
+        self.config.volume_bytes = self.config.volume_bytes.and(Some(ENLARGED_VOLUME_BYTES));
+        self.disk.set_capacity(self.config.volume_bytes);
         self.disk.clear_faults();
         self.core.iter_mut().for_each(|core| core.inject_panics("", 0));
         self.high_disk_latency_until = MonotonicTime(0);
@@ -597,7 +611,10 @@ impl SimMachine {
         }
 
         if let Some(state) = self.pending_checkpoint.take() {
+            // A real broker has a reserve file for its checkpoints.
+            self.disk.set_capacity(None);
             let saved = state.write_verified_checkpoint(&self.disk, &IoPriority::high());
+            self.disk.set_capacity(self.config.volume_bytes);
             assert!(
                 !matches!(saved, Err(SaveCheckpointError::State(_))),
                 "a checkpoint cannot be read back: {saved:?}"

@@ -6,3 +6,4 @@ pub(super) mod lost_vote_recovery;
 pub(super) mod machine;
 mod segment_repair;
 pub(super) mod snapshot_transfer;
+pub(super) mod storage_limits;

@@ -52,25 +52,29 @@ pub(crate) fn has_finished_reclaiming(core: &BrokerCore) -> bool {
     !status.is_reclaiming && !is_held && core.local_or_quorum_shortage().is_none()
 }
 
-/// Checks that the trimmed part of a broker's log is at most twice the data that must stay, apart from rounding.
-/// `archive` has the data of all entries from index 1 on. Readable records were staged from the entry
-/// `first_placed_index` on, so the trimmed part ends there at the latest.
+/// Checks that a broker's log before the window is at most twice the data that must stay, apart from rounding. So is
+/// the part that exceeds `window_bytes_max`, the limit of the leader. `archive` has the data of all entries from index
+/// 1 on. Records of the window were staged from the entry `first_placed_index` on, so it starts there at the latest.
 pub(crate) fn check_space_amplification(
     core: &BrokerCore,
     archive: &[Bytes],
     first_placed_index: Option<Index>,
+    window_bytes_max: Option<u64>,
 ) -> Result<(), InvariantViolation> {
     let state = core.state();
+    let window = state.window_start();
     let mut history_bytes = 0;
     let mut log_bytes = 0;
-    let mut trimmed_bytes = 0;
+    let mut bytes_before_window = 0;
     for (index, data) in (1..=core.applied_index()).zip(archive) {
         for effect in EntryEffectIter::from_entry_data(data.clone()).into_iter().flatten().flatten() {
             let change =
                 effect.key_changes().filter(|change| change.prev_revision >= state.kv().oldest_revision());
             history_bytes += change.map_or(0, |change| change.encoded_bytes() as u64);
-            if effect.appended_offsets().is_some_and(|offsets| offsets.start < state.first_offset()) {
-                trimmed_bytes = log_bytes;
+            if effect.appended_offsets().is_some_and(|offsets| offsets.start < window.offset)
+                && index < window.index
+            {
+                bytes_before_window = log_bytes;
             }
         }
         if index >= core.log().first_index() && first_placed_index.is_none_or(|placed| index < placed) {
@@ -82,20 +86,23 @@ pub(crate) fn check_space_amplification(
     let values = values.filter_map(|(key, version)| {
         Some(key.len() as u64 + u64::from(version?.value_location()?.value_bytes))
     });
-    let extents =
-        state.topics().iter_from("").flat_map(|(_, topic)| topic.extents_from(topic.first_offset()));
-    let extents =
-        extents.filter(|extent| extent.first_log_offset < state.first_offset()).map(Extent::stored_bytes);
     let staged = state.staging().runs_from(RunId::default()).map(|(_, run)| run.stored_bytes());
-    let promised_bytes = history_bytes
-        + values.chain(extents).chain(staged).map(|bytes| bytes + ITEM_OVERHEAD_BYTES).sum::<u64>();
-    let bound = 2 * promised_bytes + 2 * core.log().settings().segment_bytes + INDEX_RESOLUTION_BYTES;
-    if trimmed_bytes > bound {
-        return violation_error(format!(
-            "broker {} keeps {trimmed_bytes} bytes of trimmed log for {promised_bytes} bytes that must stay: {:?}",
-            core.status().id,
-            core.retention_status()
-        ));
+    let other_bytes =
+        history_bytes + values.chain(staged).map(|bytes| bytes + ITEM_OVERHEAD_BYTES).sum::<u64>();
+    let excess_bytes = log_bytes.saturating_sub(window_bytes_max.unwrap_or(u64::MAX));
+    for (old_bytes, end_offset) in [(bytes_before_window, window.offset), (excess_bytes, state.end_offset())]
+    {
+        let extents =
+            state.topics().iter_from("").flat_map(|(_, topic)| topic.extents_from(topic.first_offset()));
+        let extents = extents.filter(|extent| extent.first_log_offset < end_offset).map(Extent::stored_bytes);
+        let promised_bytes = other_bytes + extents.map(|bytes| bytes + ITEM_OVERHEAD_BYTES).sum::<u64>();
+        if old_bytes > 2 * promised_bytes + 2 * core.log().settings().segment_bytes + INDEX_RESOLUTION_BYTES {
+            return violation_error(format!(
+                "broker {} keeps {old_bytes} bytes of old log for {promised_bytes} bytes that must stay: {:?}",
+                core.status().id,
+                core.retention_status()
+            ));
+        }
     }
     Ok(())
 }

@@ -539,6 +539,7 @@ mod tests {
                 revision: Revision(1),
                 timeline: TIMELINE,
                 topic_id: None,
+                last_removal: sequor_protocol::RemovalId::NONE,
             })
         };
         assert!(

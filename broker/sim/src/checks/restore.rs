@@ -42,7 +42,7 @@ pub(crate) fn check_point_in_time_restore(
 ) -> Result<(), InvariantViolation> {
     let mut check = || -> CheckResult<()> {
         let Some(set) = CheckpointSet::load(disk, core.log().first_index())? else { return Ok(()) };
-        let oldest = CheckpointSet::decode(&set.encoded)?.swap_remove(0);
+        let oldest = CheckpointSet::decode(&set.encoded())?.swap_remove(0);
         let point = random_point(oldest.state(), core.state(), random);
         let report = restore_and_reopen(core, &set, Some(point))?;
         if report.point.hash() != replay_until(core, archive, point)?.hash() {
@@ -104,7 +104,7 @@ pub(crate) fn restore_and_reopen(
 ) -> CheckResult<RestoreReport> {
     let indexes = set.prev_entry.index + 1..=core.applied_index();
     let source = RestoreSource {
-        checkpoints: CheckpointSet::decode(&set.encoded)?,
+        checkpoints: CheckpointSet::decode(&set.encoded())?,
         prev_entry: set.prev_entry,
         backup: None,
         entries: indexes.map(|index| core.log().entry(index).map_err(RestoreFailure::Read)),
@@ -137,13 +137,19 @@ pub(crate) fn restore_and_reopen(
             return Err(format!("the new log lacks {value:?}").into());
         }
     }
+    for (name, topic) in state.topics().iter_from("") {
+        if topic.extents_from(topic.first_offset()).any(|extent| extent.first_entry_index < log.first_index())
+        {
+            return Err(format!("the new log lacks records of topic {name:?}").into());
+        }
+    }
     if state.staging().open_transactions().next().is_some() {
         return Err("an open transaction has survived".into());
     }
     for index in log.first_index()..=log.last_index() {
         for effect in EntryEffectIter::from_entry_data(log.entry(index)?.data).into_iter().flatten() {
             if let EntryEffect::Placement(placed) = effect?
-                && placed.op.position_after(0).offset >= state.first_offset()
+                && placed.op.position_after(0).offset >= state.window_start().offset
                 && placed.op.run().first_entry_index < log.first_index()
             {
                 return Err(format!("the new log lacks the batches that entry {index} places").into());

@@ -1,28 +1,23 @@
-//! Compares the brokers' topics, the acknowledged topic offsets, and the records that readers get through the index
-//! with a reference model (`topic_model.rs`).
+//! Compares the brokers' topics and the acknowledged topic offsets with a reference model (`topic_model.rs`).
 //!
 //! | when | what must hold |
 //! |---|---|
 //! | an entry is applied | Topic offsets are dense. A compare of a topic's end has the right result |
 //! | | A topic's first offset moves only as far as a trim or its retention allows |
-//! | | The log's first offset does not pass a record of a topic that has the log's retention |
-//! | a broker deletes segments | Its log still has a copy of each record that the log, a topic or a transaction keeps |
-//! | a broker delivers a topic | The records are not trimmed |
-//! | a reader gets records | They are the next ones of its topic or producer, with the right offsets |
-//! | | A reader of a prefix misses only records of deleted topics, and removed ones that it agreed to skip |
+//! | | The log's first offset is that of the oldest retained record |
+//! | a broker deletes segments | Its log still has a copy of each record of the window, a topic or a transaction |
 //! | a client searches a topic | The result is the first record at the requested log offset or time |
 //! | the run ends | Each acknowledged topic offset is the record's own. Retention has removed what was due |
 //!
-//! The checker also runs the checks of `staging_model.rs` and `lag_model.rs`.
+//! The checker also runs the checks of `reader_checker.rs`, `relocation_size.rs`, `staging_model.rs` and
+//! `lag_model.rs`.
 
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use sequor_broker::core::BrokerCore;
-use sequor_client::core::DeliveredBatch;
 use sequor_protocol::{
-    Epoch, LogBounds, Offset, OffsetSpec, ProducerId, RecordFilter, Sequence, SubscriptionBatches, TopicId,
-    TopicInfo, TopicPrefix, TopicRetention,
+    Epoch, LogBounds, Offset, OffsetSpec, ProducerId, RemovalId, Sequence, TopicInfo, UNNAMED_TOPIC,
 };
 use sequor_state::state_machine::StateMachine;
 use sequor_wal::Index;
@@ -30,47 +25,14 @@ use sequor_wal::Index;
 use super::{
     invariants::{InvariantViolation, violation_error},
     lag_model::LagModel,
+    model_topic::{ModelBatch, ModelTopic},
     staging_model::WriteId,
-    topic_model::{ModelBatch, ModelTopic, TopicEndCompare, TopicModel},
+    topic_model::{TopicEndCompare, TopicModel},
 };
 use crate::coverage::StateCoverageCounters;
 
 /// A topic may exceed its age or size limit by that limit divided by this value.
 const RETENTION_TOLERANCE_DIVISOR: u64 = 8;
-
-/// What a reader reads through the index.
-#[derive(Clone, Debug)]
-pub(crate) enum IndexedSource {
-    /// A topic, with its id once the reader has got a record.
-    Topic(&'static str, Option<TopicId>),
-    /// All topics with a prefix.
-    Prefix(TopicPrefix),
-    /// The records of the producer with this name.
-    Producer(String),
-    /// The batches that have a key with this prefix. The broker scans the log for them.
-    Keys(&'static str),
-}
-
-impl IndexedSource {
-    /// Returns the filter of a subscription to this source.
-    pub(crate) fn filter(&self) -> RecordFilter {
-        match self {
-            Self::Topic(name, _) => RecordFilter::stored_topic(name),
-            Self::Prefix(topics) => {
-                RecordFilter { topic_prefix: Some(topics.clone()), ..RecordFilter::default() }
-            }
-            Self::Keys(prefix) => RecordFilter { keys: Some((*prefix).into()), ..RecordFilter::default() },
-            Self::Producer(name) => RecordFilter { producer: Some(name.clone()), ..RecordFilter::default() },
-        }
-    }
-}
-
-/// The position of a reader of a topic or of one producer.
-#[derive(Debug)]
-pub(crate) struct IndexedReader {
-    pub(crate) source: IndexedSource,
-    pub(crate) next_offset: Offset,
-}
 
 /// The state of the model when the faults ended. Whatever retention allowed to remove then must be gone at the end.
 #[derive(Clone, Copy, Debug, Default)]
@@ -83,11 +45,11 @@ struct DueTrims {
 /// Verifies the invariants that the module documentation lists.
 #[derive(Debug, Default)]
 pub(crate) struct TopicChecker {
-    model: TopicModel,
+    pub(super) model: TopicModel,
     /// The last entry after which a broker's state was compared with the model.
-    last_compared_index: Index,
-    /// The first offset of the log after that entry.
-    log_first_offset: Offset,
+    pub(super) last_compared_index: Index,
+    /// The brokers' id for the removals up to that entry. The checker passes it to readers, and does not interpret it.
+    pub(super) last_removal: RemovalId,
     /// The first index of each broker's log at its last check.
     first_index_by_broker: BTreeMap<u64, Index>,
     /// The log offsets and the topic offsets that clients got for the same record.
@@ -126,6 +88,11 @@ impl TopicChecker {
         self.acked_log_and_topic_offsets.push((log_offset, topic_offset));
     }
 
+    /// Records the free space that a broker with a limited volume has last measured.
+    pub(crate) fn record_free_bytes(&mut self, core: &BrokerCore, free_bytes: u64) {
+        self.model.relocation_sizes.record_free_bytes(core, free_bytes);
+    }
+
     /// Checks the new entries in `archive`, and a broker that has just handled an event.
     pub(crate) fn check_broker(
         &mut self,
@@ -153,9 +120,15 @@ impl TopicChecker {
             return Ok(());
         }
 
+        let window_offset = self.model.window_offset;
+        if self.model.batches_from(window_offset).first().is_some_and(|it| it.append_entry_index < start) {
+            return violation_error(format!(
+                "broker {id} has deleted offset {window_offset}, which is in the window"
+            ));
+        }
+
         let open = (self.model.staging.first_entry_index(), "segments deleted beside an open transaction");
-        let placed =
-            (self.first_placed_entry_index(self.log_first_offset), "segments deleted beside placed records");
+        let placed = (self.first_placed_entry_index(window_offset), "segments deleted beside placed records");
         for (needed, label) in [open, placed] {
             let Some(needed) = needed.filter(|_| start > 1) else { continue };
             if needed < start {
@@ -167,10 +140,7 @@ impl TopicChecker {
         }
 
         for (name, topic) in self.topics() {
-            if let Some(lost) = topic
-                .batches_from(*topic.allowed_first_offsets.start())
-                .iter()
-                .find(|it| it.newest_copy_entry_index < start)
+            if let Some(lost) = topic.retained_batches().iter().find(|it| it.newest_copy_entry_index < start)
             {
                 let offset = lost.topic_offsets().start;
                 return violation_error(format!(
@@ -179,11 +149,6 @@ impl TopicChecker {
             }
         }
         Ok(())
-    }
-
-    /// Returns the end offset of the committed log.
-    pub(crate) fn end_offset(&self) -> Offset {
-        self.model.batches_from(Offset(0)).last().map(|last| last.log_offsets().end).unwrap_or_default()
     }
 
     fn topics(&self) -> impl Iterator<Item = (&String, &ModelTopic)> {
@@ -195,11 +160,7 @@ impl TopicChecker {
         self.model.staging.check_state(state)?;
         self.model.lags.check_state(state, &mut self.model.staging.coverage)?;
 
-        let log_first = state.first_offset();
-        if log_first > self.model.trim_target_offset {
-            return Err(format!("the log starts at {log_first}, but was not trimmed that far"));
-        }
-        if state.topics().len() != self.model.topic_id_by_name.len() {
+        if state.topics().len() + 1 != self.model.topic_id_by_name.len() {
             return Err(format!(
                 "there are {} topics instead of {:?}",
                 state.topics().len(),
@@ -207,17 +168,17 @@ impl TopicChecker {
             ));
         }
 
-        for (name, actual) in state.topics().iter_from("") {
+        for (name, actual) in state.topics().iter_from(UNNAMED_TOPIC) {
             if actual.subtopic_count() as usize + 1 != self.model.names_with_subtopics(name).len() {
                 return Err(format!("topic {name} counts {} subtopics", actual.subtopic_count()));
             }
-            let topic = self.model.topic_mut(name).ok_or_else(|| format!("topic {name} must not exist"))?;
+            let topic = self.model.topic(name).ok_or_else(|| format!("topic {name} must not exist"))?;
             let first = actual.first_offset();
-            let found = (actual.id(), actual.retention(), actual.end_offset());
-            let expected = (topic.id, topic.retention, topic.end_offset());
+            let found = (actual.id(), actual.own_retention(), actual.retention(), actual.end_offset());
+            let expected = (topic.id, topic.own_retention, topic.retention, topic.end_offset());
             if found != expected {
                 return Err(format!(
-                    "topic {name} has the id, retention and end {found:?} instead of {expected:?}"
+                    "topic {name} has the id, retentions and end {found:?} instead of {expected:?}"
                 ));
             }
 
@@ -227,158 +188,36 @@ impl TopicChecker {
                     topic.allowed_first_offsets
                 ));
             }
-            topic.allowed_first_offsets = first..=first;
+            self.model.set_first_offset(name, first);
+        }
+        if let Some((name, topic)) = self.topics().find(|(_, topic)| exceeds_size_limit(topic)) {
+            return Err(format!("topic {name} exceeds its retention {:?}", topic.retention));
+        }
 
-            // A topic that has just got the log's retention keeps its older records until the leader trims it.
-            if topic.retention == TopicRetention::Log
-                && topic.retention_change_index <= self.last_compared_index
-                && log_first > self.log_first_offset
-                && let Some((_, oldest)) =
-                    topic.locate_record(first).filter(|(_, oldest)| *oldest < log_first)
-            {
-                return Err(format!(
-                    "the log starts at {log_first}, but topic {name} still has offset {oldest}"
-                ));
-            }
-
-            if exceeds_size_limit(topic) {
-                return Err(format!("topic {name} exceeds its retention {:?}", topic.retention));
+        for (name, offset) in std::mem::take(&mut self.model.new_copies) {
+            let extent = state.topics().get(&name).and_then(|topic| topic.extents_from(offset).next());
+            if extent.is_some_and(|extent| extent.first_topic_offset < offset) {
+                self.model.staging.coverage.record("relocation merged extents");
             }
         }
 
         self.last_compared_index = self.model.applied_index;
-        self.log_first_offset = log_first;
-        Ok(())
+        self.last_removal = state.topics().removals().upper_bound().id;
+        self.check_first_log_offset(state)
     }
 
-    /// Checks a delivery of a topic at the time when a broker sends it.
-    pub(crate) fn check_delivery(
-        &self,
-        core: &BrokerCore,
-        name: &str,
-        delivery: &SubscriptionBatches,
-        coverage: &mut StateCoverageCounters,
-    ) -> Result<(), InvariantViolation> {
-        let Some(position) = delivery.batches().flatten().next().and_then(|stored| stored.position.topic)
-        else {
-            return Ok(());
-        };
-
-        // The model does not have the entries that the broker has applied in this iteration.
-        let Some((batch, _)) =
-            self.model.topic_with_id(position.id).and_then(|it| it.locate_record(position.offset))
-        else {
-            return Ok(());
-        };
-        if batch.topic_offsets().end <= core.state().readable_offsets(Some(name)).start {
-            return violation_error(format!(
-                "offset {} of topic {name} is delivered after its trim",
-                position.offset
-            ));
-        }
-
-        if batch.append_entry_index < core.log().first_index() {
-            coverage.record(if core.is_leader() {
-                "leader delivered relocated records"
-            } else {
-                "follower delivered relocated records"
-            });
+    /// Checks that the log starts at the oldest retained record. It may start earlier until the leader has read the
+    /// extents that are partly trimmed.
+    fn check_first_log_offset(&self, state: &StateMachine) -> Result<(), String> {
+        let oldest = self.topics().filter_map(|(_, it)| it.locate_record(*it.allowed_first_offsets.start()));
+        let expected = oldest.map(|(_, offset)| offset).min().unwrap_or(state.end_offset());
+        let is_exact =
+            || !state.topics().iter_from(UNNAMED_TOPIC).any(|(_, it)| it.has_partly_trimmed_extent());
+        let found = state.first_offset();
+        if found > expected || found < expected && is_exact() {
+            return Err(format!("the log starts at {found} instead of {expected}"));
         }
         Ok(())
-    }
-
-    /// Checks that `batches` are all records of a reader from its position up to `next`, and advances the reader.
-    pub(crate) fn check_read_and_advance(
-        &mut self,
-        reader: &mut IndexedReader,
-        batches: &[DeliveredBatch],
-        next: Offset,
-    ) -> Result<(), InvariantViolation> {
-        if let (IndexedSource::Topic(_, id @ None), Some(first)) = (&mut reader.source, batches.first()) {
-            *id = first.position.topic.map(|topic| topic.id);
-        }
-
-        let from = reader.next_offset;
-        let is_delivered =
-            |it: &ModelBatch| batches.iter().any(|found| it.log_offsets().contains(&found.position.offset));
-        let unread = self.unread_batches(reader).take_while(|(offset, _)| *offset < next);
-        let expected: Vec<_> =
-            unread.filter(|(_, it)| is_delivered(it) || !self.may_skip(reader, it, next)).collect();
-        let is_equal = |(found, (offset, it)): (&DeliveredBatch, &(Offset, &ModelBatch))| {
-            let start = found.first_offset.plus(found.records_to_skip.into());
-            (start == from.max(*offset) || start > from && self.may_skip(reader, it, start))
-                && it.original_and_trimmed_copies().any(|(position, batch)| {
-                    (position, batch.digest()) == (found.position, found.batch.digest())
-                })
-        };
-
-        if next < from || batches.len() != expected.len() || !batches.iter().zip(&expected).all(is_equal) {
-            let offsets: Vec<_> = batches.iter().map(|batch| batch.first_offset.0).collect();
-            return violation_error(format!(
-                "{reader:?} got the wrong batches up to offset {next}: {offsets:?}"
-            ));
-        }
-
-        if expected.iter().any(|(_, it)| it.run_bytes.is_some()) {
-            self.model.staging.coverage.record(match reader.source {
-                IndexedSource::Topic(..) => "placed records read by topic",
-                IndexedSource::Prefix(_) => "placed records read by prefix",
-                IndexedSource::Producer(_) => "placed records read by producer",
-                IndexedSource::Keys(_) => "placed records read by key",
-            });
-        }
-        reader.next_offset = next;
-        Ok(())
-    }
-
-    /// Returns whether a reader may miss the records of a batch before the log offset `end`.
-    fn may_skip(&self, reader: &IndexedReader, batch: &ModelBatch, end: Offset) -> bool {
-        let IndexedSource::Prefix(topics) = &reader.source else { return false };
-        let current = batch.batch.topic().and_then(|name| self.model.topic(name)).zip(batch.position.topic);
-        let Some((topic, start)) = current.filter(|(topic, start)| topic.id == start.id) else { return true };
-        let end = end.min(batch.log_offsets().end);
-        let is_removed =
-            start.offset.plus(end.0 - batch.position.offset.0) <= *topic.allowed_first_offsets.end();
-        end <= reader.next_offset || is_removed && end <= topics.skips_removed_before
-    }
-
-    /// Iterates over the batches that a reader has yet to get, each with the offset at which the reader sees it.
-    fn unread_batches<'a>(
-        &'a self,
-        reader: &'a IndexedReader,
-    ) -> Box<dyn Iterator<Item = (Offset, &'a ModelBatch)> + 'a> {
-        match &reader.source {
-            IndexedSource::Topic(name, id) => {
-                let topic = id.map_or(self.model.topic(name), |id| self.model.topic_with_id(id));
-                let batches = topic.into_iter().flat_map(|topic| topic.batches_from(reader.next_offset));
-                let batches = batches.filter(|it| it.batch.topic() == Some(*name));
-                Box::new(batches.map(|it| (it.topic_offsets().start, it)))
-            }
-            IndexedSource::Prefix(topics) => {
-                let batches = self.model.batches_from(reader.next_offset).iter();
-                let selected = batches.filter(|it| it.batch.topic().is_some_and(|name| topics.matches(name)));
-                // Only a topic's own list has the relocated copies.
-                let in_topic = selected.filter_map(|it| {
-                    let start = it.position.topic?;
-                    self.model.topic_with_id(start.id)?.batches_from(start.offset).first()
-                });
-                Box::new(in_topic.map(|it| (it.position.offset, it)))
-            }
-            IndexedSource::Keys(_) => {
-                let filter = reader.source.filter();
-                let batches =
-                    self.model.batches_from(reader.next_offset).iter().map(|it| (it.position.offset, it));
-                Box::new(batches.filter(move |(offset, it)| filter.may_match_batch("", &it.batch, *offset)))
-            }
-            IndexedSource::Producer(name) => {
-                let batches = self.model.batches_from(reader.next_offset).iter();
-                Box::new(
-                    batches
-                        .filter(|it| self.model.is_written_by(it, name))
-                        .map(|it| (it.position.offset, it)),
-                )
-            }
-        }
     }
 
     /// Checks the result of a search in a topic. The client had listed the topic before it searched for `at`.
@@ -394,7 +233,7 @@ impl TopicChecker {
             topic.locate_record(offset).map(|(batch, log_offset)| match at {
                 OffsetSpec::Now | OffsetSpec::RecordTimestamp { .. } => false,
                 OffsetSpec::Offset(wanted) => log_offset >= wanted,
-                OffsetSpec::Time(wanted) => batch.position.topic.is_some_and(|it| it.written_ms >= wanted),
+                OffsetSpec::Time(wanted) => batch.position.topic.written_ms >= wanted,
             })
         };
 
@@ -409,18 +248,6 @@ impl TopicChecker {
             ));
         }
         Ok(())
-    }
-
-    /// Returns whether the topic that a reader has read from was deleted, or `None` if it has not read from any.
-    pub(crate) fn is_topic_deleted(&self, reader: &IndexedReader) -> Option<bool> {
-        let IndexedSource::Topic(name, Some(id)) = reader.source else { return None };
-        Some(self.model.topic_id_by_name.get(name) != Some(&id))
-    }
-
-    /// Returns whether a reader waits neither for a record nor for the error that its topic was deleted.
-    pub(crate) fn is_caught_up(&self, reader: &IndexedReader) -> bool {
-        self.unread_batches(reader).all(|(_, it)| self.may_skip(reader, it, it.log_offsets().end))
-            && self.is_topic_deleted(reader) != Some(true)
     }
 
     /// Requires the trims that are due now to be done by the end of the run: see
@@ -447,26 +274,13 @@ impl TopicChecker {
         if let Some(id) = self.model.staging.overdue_at(log_time_ms) {
             return violation_error(format!("transaction {id} is still open after its timeout"));
         }
-        if self.log_first_offset < trim_target_offset {
-            return violation_error(format!(
-                "the log still starts at {} instead of {trim_target_offset}",
-                self.log_first_offset
-            ));
-        }
 
-        for (name, topic) in self.topics().filter(|(_, topic)| topic.retention_change_index <= index) {
-            let Some((batch, offset)) = topic.locate_record(*topic.allowed_first_offsets.start()) else {
+        for (name, topic) in self.topics() {
+            let Some((_, offset)) = topic.locate_record(*topic.allowed_first_offsets.start()) else {
                 continue;
             };
-
-            let is_overdue = match topic.retention {
-                TopicRetention::Log => offset < trim_target_offset,
-                TopicRetention::Own { age_ms, .. } => age_ms.is_some_and(|age_ms| {
-                    batch.append_entry_index > topic.retention_change_index
-                        && batch.log_time_ms + age_ms + age_ms / RETENTION_TOLERANCE_DIVISOR < log_time_ms
-                }),
-            };
-
+            let is_overdue = name == UNNAMED_TOPIC && offset < trim_target_offset
+                || topic.retention_change_index <= index && has_overdue_records(topic, log_time_ms);
             if is_overdue {
                 let retention = topic.retention;
                 return violation_error(format!(
@@ -478,10 +292,25 @@ impl TopicChecker {
     }
 }
 
+/// Returns whether a topic has records that its retention had to remove by this log time, even if it was lowered after
+/// they were written. Batches with the same log time may stay together.
+fn has_overdue_records(topic: &ModelTopic, log_time_ms: u64) -> bool {
+    let with_tolerance = |limit: u64| limit + limit / RETENTION_TOLERANCE_DIVISOR;
+    let kept = topic.retained_batches();
+    // The leader can only estimate the log time of a batch that precedes the change.
+    let oldest = kept.iter().find(|it| it.append_entry_index > topic.retention_change_index);
+    let newer = kept.iter().filter(|it| (kept[0].log_time_ms + 1..log_time_ms).contains(&it.log_time_ms));
+    let newer_bytes: u64 = newer.map(ModelBatch::stored_bytes).sum();
+    topic.retention.size_limit_bytes().is_some_and(|limit| newer_bytes > with_tolerance(limit))
+        || oldest
+            .zip(topic.retention.age_limit_ms())
+            .is_some_and(|(it, age_ms)| it.log_time_ms + with_tolerance(age_ms) < log_time_ms)
+}
+
 /// Returns whether a topic exceeds its size limit by more than the tolerance. The tolerance does not hold for batches
 /// that were written before the limit was set.
 fn exceeds_size_limit(topic: &ModelTopic) -> bool {
-    let kept = topic.batches_from(*topic.allowed_first_offsets.start());
+    let kept = topic.retained_batches();
     topic.retention.size_limit_bytes().zip(kept.first()).is_some_and(|(limit, oldest)| {
         let tolerance =
             oldest.run_bytes.unwrap_or(oldest.stored_bytes()).max(limit / RETENTION_TOLERANCE_DIVISOR);

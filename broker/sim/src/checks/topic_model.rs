@@ -3,15 +3,12 @@
 //! The model keeps every batch that was ever written, and has no extents and no index. Retention may remove records at
 //! any time within a tolerance, so the model has a lower and an upper bound for the first offset of each topic.
 
-use std::{
-    collections::BTreeMap,
-    ops::{Range, RangeInclusive},
-};
+use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use sequor_protocol::{
     BatchPosition, CompareOp, Offset, ProducerId, Sequence, StoredBatch, TopicChange, TopicId,
-    TopicRetention, batch::Batch, stored_batch,
+    TopicRetention, UNNAMED_TOPIC, batch::Batch, stored_batch,
 };
 use sequor_state::{
     entry_effects::{Commit, EntryEffect, EntryEffectIter},
@@ -21,135 +18,30 @@ use sequor_wal::Index;
 
 use super::{
     lag_model::LagModel,
+    model_topic::{ModelBatch, ModelTopic},
+    relocation_size::RelocationSizeChecker,
     staging_model::{StagedBatch, StagingModel},
 };
 
 /// The only compare of a transaction: a topic, an operator, and the offset to compare the topic's end with.
 pub(crate) type TopicEndCompare = (&'static str, CompareOp, Offset);
 
-/// A batch of the log.
-#[derive(Clone, Debug)]
-pub(super) struct ModelBatch {
-    pub(super) position: BatchPosition,
-    pub(super) batch: Batch,
-    /// The entry that appended the batch.
-    pub(super) append_entry_index: Index,
-    /// The entry with the newest copy of the batch.
-    pub(super) newest_copy_entry_index: Index,
-    pub(super) log_time_ms: u64,
-    /// If the batch was staged: the size of its run in bytes, which retention removes as a whole.
-    pub(super) run_bytes: Option<u64>,
-    /// The copies that relocations made without the trimmed records, oldest first.
-    trimmed_copies: Vec<(BatchPosition, Batch)>,
-}
-
-impl ModelBatch {
-    /// Iterates over the original and its shortened copies, oldest first.
-    pub(super) fn original_and_trimmed_copies(&self) -> impl Iterator<Item = (BatchPosition, &Batch)> {
-        let copies = self.trimmed_copies.iter().map(|(position, batch)| (*position, batch));
-        std::iter::once((self.position, &self.batch)).chain(copies)
-    }
-
-    /// Returns whether a copy has exactly this batch's records from the topic offset `first` on, at their positions.
-    fn matches_relocated_copy(&self, first: Offset, position: BatchPosition, copy: &Batch) -> bool {
-        let skipped = first.0.saturating_sub(self.topic_offsets().start.0);
-        let mut expected = BatchPosition { offset: self.position.offset.plus(skipped), ..self.position };
-        expected.topic.iter_mut().for_each(|topic| topic.offset = topic.offset.plus(skipped));
-        let ids = |batch: &Batch| (batch.producer(), batch.epoch(), batch.end_sequence());
-        let (Ok(original), Ok(copy)) = (self.batch.decompressed(), copy.decompressed()) else { return false };
-        position == expected
-            && ids(&copy) == ids(&original)
-            && copy.records().eq(original.records().skip(skipped as usize))
-    }
-    pub(super) fn log_offsets(&self) -> Range<Offset> {
-        self.position.offset..self.position.offset.plus(self.batch.record_count().into())
-    }
-
-    /// Returns the topic offsets of the records. The batch must have a topic.
-    pub(super) fn topic_offsets(&self) -> Range<Offset> {
-        let first = self.position.topic_offset().expect("the batch has a topic");
-        first..first.plus(self.batch.record_count().into())
-    }
-
-    pub(super) fn stored_bytes(&self) -> u64 {
-        let newest = self.trimmed_copies.last().map_or(&self.batch, |(_, batch)| batch);
-        (self.position.encoded_prefix_len() + newest.bytes().len()) as u64
-    }
-}
-
-/// A topic, which may have been deleted.
-#[derive(Debug)]
-pub(super) struct ModelTopic {
-    pub(super) id: TopicId,
-    pub(super) retention: TopicRetention,
-    /// The entry that set the retention.
-    pub(super) retention_change_index: Index,
-    /// The offsets at which the topic may start.
-    pub(super) allowed_first_offsets: RangeInclusive<Offset>,
-    /// All batches, including the trimmed ones.
-    pub(super) batches: Vec<ModelBatch>,
-}
-
-impl ModelTopic {
-    pub(super) fn end_offset(&self) -> Offset {
-        self.batches.last().map(|last| last.topic_offsets().end).unwrap_or_default()
-    }
-
-    /// Returns the batches that have a record at or after this topic offset.
-    pub(super) fn batches_from(&self, offset: Offset) -> &[ModelBatch] {
-        &self.batches[self.batches.partition_point(|batch| batch.topic_offsets().end <= offset)..]
-    }
-
-    /// Returns the batch that contains this topic offset, and the log offset of that record.
-    pub(super) fn locate_record(&self, offset: Offset) -> Option<(&ModelBatch, Offset)> {
-        let batch = self.batches_from(offset).first()?;
-        Some((batch, batch.position.offset.plus(offset.0 - batch.topic_offsets().start.0)))
-    }
-
-    /// Returns the earliest log time from which the age of a batch may count. For a batch that is older than the
-    /// retention, the leader may derive it from a later batch and the wall-clock time between the two.
-    fn retention_age_start_ms(&self, batch: &ModelBatch) -> u64 {
-        if batch.append_entry_index > self.retention_change_index {
-            return batch.log_time_ms;
-        }
-
-        let written_ms = |batch: &ModelBatch| batch.position.topic.map_or(0, |topic| topic.written_ms);
-        let later = self.batches_from(batch.topic_offsets().start).iter();
-        later
-            .map(|later| {
-                later.log_time_ms.saturating_sub(written_ms(later).saturating_sub(written_ms(batch)))
-            })
-            .fold(batch.log_time_ms, u64::min)
-    }
-
-    fn trim(&mut self, before: Offset) {
-        self.allowed_first_offsets =
-            before.max(*self.allowed_first_offsets.start())..=before.max(*self.allowed_first_offsets.end());
-    }
-
-    /// Allows the removal of the batches that the topic does not need to reach its size limit.
-    fn allow_trim_to_size_limit(&mut self) {
-        let Some(limit) = self.retention.size_limit_bytes() else { return };
-        let mut bytes = 0;
-        let oldest_needed = self.batches.iter().rfind(|batch| {
-            bytes += batch.stored_bytes();
-            bytes >= limit
-        });
-        if let Some(batch) = oldest_needed {
-            self.allowed_first_offsets = *self.allowed_first_offsets.start()
-                ..=batch.topic_offsets().start.max(*self.allowed_first_offsets.end());
-        }
-    }
-}
-
 /// The topics and the batches after an entry of the log.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(super) struct TopicModel {
     /// The last applied entry.
     pub(super) applied_index: Index,
     pub(super) log_time_ms: u64,
-    /// The highest offset up to which a trim of the log was requested.
+    /// The highest log offset up to which a trim of the records without a topic was requested.
     pub(super) trim_target_offset: Offset,
+    /// The log offset at which the window starts.
+    pub(super) window_offset: Offset,
+    /// The entry of the newest removal under each topic name.
+    pub(super) last_removal_index_by_name: BTreeMap<String, Index>,
+    /// The topic and the first topic offset of each copy, until the checker takes them.
+    pub(super) new_copies: Vec<(String, Offset)>,
+    pub(super) relocation_sizes: RelocationSizeChecker,
+    rules: BTreeMap<String, TopicRetention>,
     /// The ids of the topics that exist.
     pub(super) topic_id_by_name: BTreeMap<String, TopicId>,
     /// The compares of the transactions that clients have sent, by producer and first sequence number.
@@ -162,13 +54,35 @@ pub(super) struct TopicModel {
     batches: Vec<ModelBatch>,
 }
 
+impl Default for TopicModel {
+    fn default() -> Self {
+        Self {
+            applied_index: 0,
+            log_time_ms: 0,
+            trim_target_offset: Offset(0),
+            window_offset: Offset(0),
+            last_removal_index_by_name: BTreeMap::new(),
+            new_copies: Vec::new(),
+            relocation_sizes: RelocationSizeChecker::default(),
+            rules: BTreeMap::new(),
+            topic_id_by_name: [(UNNAMED_TOPIC.to_owned(), TopicId::UNNAMED)].into(),
+            compare_by_txn: BTreeMap::new(),
+            staging: StagingModel::default(),
+            lags: LagModel::default(),
+            topics: [(TopicId::UNNAMED, ModelTopic::new(TopicId::UNNAMED, TopicRetention::Inherited))].into(),
+            producer_names: BTreeMap::new(),
+            batches: Vec::new(),
+        }
+    }
+}
+
 impl TopicModel {
     /// Returns the topic that has this name now.
     pub(super) fn topic(&self, name: &str) -> Option<&ModelTopic> {
         self.topic_with_id(*self.topic_id_by_name.get(name)?)
     }
 
-    pub(super) fn topic_mut(&mut self, name: &str) -> Option<&mut ModelTopic> {
+    fn topic_mut(&mut self, name: &str) -> Option<&mut ModelTopic> {
         self.topics.get_mut(self.topic_id_by_name.get(name)?)
     }
 
@@ -187,6 +101,25 @@ impl TopicModel {
     /// Returns the batches that have a record at or after this log offset.
     pub(super) fn batches_from(&self, offset: Offset) -> &[ModelBatch] {
         &self.batches[self.batches.partition_point(|batch| batch.log_offsets().end <= offset)..]
+    }
+
+    /// Returns a batch as its topic lists it. Only that list knows the relocated copies.
+    pub(super) fn with_copies(&self, batch: &ModelBatch) -> &ModelBatch {
+        &self.topics[&batch.position.topic.id].batches_from(batch.position.topic.offset)[0]
+    }
+
+    /// Returns the entry after which the record of a batch at this log offset was gone, or `None` if it is retained.
+    pub(super) fn removal_index(&self, batch: &ModelBatch, offset: Offset) -> Option<Index> {
+        let start = batch.position.topic;
+        self.topics[&start.id].removal_index(start.offset.plus(offset.0 - batch.position.offset.0))
+    }
+
+    /// Records the exact offset at which a topic starts now.
+    pub(super) fn set_first_offset(&mut self, name: &str, first: Offset) {
+        let index = self.applied_index;
+        if self.topic_mut(name).is_some_and(|topic| topic.set_first_offset(first, index)) {
+            self.last_removal_index_by_name.insert(name.to_owned(), index);
+        }
     }
 
     /// Returns whether the producer with this name wrote the batch.
@@ -209,6 +142,7 @@ impl TopicModel {
         for effect in effects {
             let effect = effect.map_err(|error| error.to_string())?;
             let placed = self.staging.apply(&effect, self.applied_index, self.log_time_ms)?;
+            self.relocation_sizes.check_effect(&effect, self.applied_index)?;
             match effect {
                 EntryEffect::StageBatch(staged) => self.create_topic_of(&staged.op.batch()),
                 EntryEffect::Placement(placement) => self.place(&placement.op, placed)?,
@@ -222,6 +156,14 @@ impl TopicModel {
                 EntryEffect::Commit(commit) => self.check_topic_end_compare(&commit.op)?,
                 EntryEffect::Trim(trim) => {
                     self.trim_target_offset = self.trim_target_offset.max(trim.op.before);
+                    self.window_offset = self.window_offset.max(trim.op.before);
+                }
+                EntryEffect::AdvanceWindow(advance) => {
+                    self.window_offset = self.window_offset.max(advance.op.start.offset);
+                }
+                EntryEffect::SetRetentionRule(rule) => {
+                    self.rules.insert(rule.op.prefix, rule.op.retention);
+                    self.resolve_retentions();
                 }
                 EntryEffect::ChangeTopic(change) => self.change_topic(&change.op)?,
                 EntryEffect::TrimTopic(trim) => self.apply_retention_trim(&trim.op)?,
@@ -236,17 +178,26 @@ impl TopicModel {
     }
 
     fn create_topic(&mut self, name: &str, retention: TopicRetention) {
-        let id = TopicId(self.topics.len() as u64 + 1);
-        let allowed_first_offsets = Offset(0)..=Offset(0);
-        let topic = ModelTopic {
-            id,
-            retention,
-            retention_change_index: self.applied_index,
-            allowed_first_offsets,
-            batches: Vec::new(),
-        };
+        let id = TopicId(self.topics.len() as u64);
         self.topic_id_by_name.insert(name.to_owned(), id);
-        self.topics.insert(id, topic);
+        self.topics.insert(id, ModelTopic::new(id, retention));
+        self.resolve_retentions();
+    }
+
+    /// Gives each topic its own retention, or else that of its longest prefix with a rule.
+    fn resolve_retentions(&mut self) {
+        for (name, id) in &self.topic_id_by_name {
+            let topic = self.topics.get_mut(id).expect("the model keeps every topic");
+            let rules =
+                (0..=name.len()).rev().filter_map(|length| self.rules.get(name.get(..length)?).copied());
+            let mut candidates = std::iter::once(topic.own_retention).chain(rules);
+            let retention =
+                candidates.find(|it| *it != TopicRetention::Inherited).unwrap_or(TopicRetention::FOREVER);
+            if retention != topic.retention {
+                topic.retention = retention;
+                topic.retention_change_index = self.applied_index;
+            }
+        }
     }
 
     fn existing_topic_mut(&mut self, name: &str) -> Result<&mut ModelTopic, String> {
@@ -255,7 +206,7 @@ impl TopicModel {
 
     fn create_topic_of(&mut self, batch: &Batch) {
         if let Some(name) = batch.topic().filter(|name| self.topic(name).is_none()) {
-            self.create_topic(name, TopicRetention::Log);
+            self.create_topic(name, TopicRetention::Inherited);
         }
     }
 
@@ -292,17 +243,15 @@ impl TopicModel {
             trimmed_copies: Vec::new(),
         };
 
-        if let Some(name) = appended.batch.topic() {
-            let topic = self.existing_topic_mut(name)?;
-            let found = position.topic.map(|it| (it.id, it.offset));
-            let expected = (topic.id, topic.end_offset());
-            if found != Some(expected) {
-                return Err(format!("a batch of topic {name} is at {found:?} instead of {expected:?}"));
-            }
-            topic.batches.push(appended.clone());
-            topic.allow_trim_to_size_limit();
+        let name = appended.topic_name();
+        let topic = self.existing_topic_mut(name)?;
+        let found = (position.topic.id, position.topic.offset);
+        let expected = (topic.id, topic.end_offset());
+        if found != expected {
+            return Err(format!("a batch of topic {name:?} is at {found:?} instead of {expected:?}"));
         }
-
+        topic.batches.push(appended.clone());
+        topic.allow_trim_to_size_limit();
         self.batches.push(appended);
         Ok(())
     }
@@ -323,7 +272,6 @@ impl TopicModel {
     }
 
     fn change_topic(&mut self, ChangeTopic { name, change }: &ChangeTopic) -> Result<(), String> {
-        let index = self.applied_index;
         let current = self.topic_id_by_name.get(name).copied();
         match *change {
             TopicChange::Create(retention) | TopicChange::CreateWithSubtopics(retention, _)
@@ -334,10 +282,9 @@ impl TopicModel {
             TopicChange::AddSubtopics(id, _) if current == Some(id) => {}
             TopicChange::SetRetention(id, retention) if current == Some(id) => {
                 for name in &self.names_with_subtopics(name) {
-                    let topic = self.existing_topic_mut(name)?;
-                    topic.retention = retention;
-                    topic.retention_change_index = index;
-                    topic.allow_trim_to_size_limit();
+                    self.existing_topic_mut(name)?.own_retention = retention;
+                    self.resolve_retentions();
+                    self.existing_topic_mut(name)?.allow_trim_to_size_limit();
                 }
             }
             TopicChange::Trim(id, before) if current == Some(id) => {
@@ -345,15 +292,17 @@ impl TopicModel {
             }
             TopicChange::Delete(id) if current == Some(id) => {
                 self.lags.delete_topic(name);
-                self.names_with_subtopics(name)
-                    .iter()
-                    .for_each(|name| _ = self.topic_id_by_name.remove(name));
+                for name in &self.names_with_subtopics(name) {
+                    let end = self.existing_topic_mut(name)?.end_offset();
+                    self.set_first_offset(name, end);
+                    self.topic_id_by_name.remove(name);
+                }
             }
             _ => return Err(format!("{change:?} is applied to topic {name}, whose id is {current:?}")),
         }
         for subtopic in change.subtopic_names(name) {
             if self.topic(&subtopic).is_none() {
-                let retention = self.existing_topic_mut(name)?.retention;
+                let retention = self.existing_topic_mut(name)?.own_retention;
                 self.create_topic(&subtopic, retention);
             }
         }
@@ -367,11 +316,12 @@ impl TopicModel {
     ) -> Result<(), String> {
         let Self { trim_target_offset, log_time_ms, .. } = *self;
         let topic = self.existing_topic_mut(name)?;
-        let is_expired = |(batch, log_offset): (&ModelBatch, Offset)| match topic.retention {
-            TopicRetention::Log => log_offset < trim_target_offset,
-            TopicRetention::Own { age_ms, .. } => age_ms.is_some_and(|age_ms| {
-                topic.retention_age_start_ms(batch).saturating_add(age_ms) <= log_time_ms
-            }),
+        topic.allow_trim_to_size_limit();
+        let is_expired = |(batch, log_offset): (&ModelBatch, Offset)| {
+            name == UNNAMED_TOPIC && log_offset < trim_target_offset
+                || topic.retention.age_limit_ms().is_some_and(|age_ms| {
+                    topic.retention_age_start_ms(batch).saturating_add(age_ms) <= log_time_ms
+                })
         };
 
         if new_first_offset > topic.allowed_first_offsets.end()
@@ -389,9 +339,27 @@ impl TopicModel {
 
     fn relocate(
         &mut self,
-        RelocateRecords { topic_name, first_offset, mut batches, .. }: RelocateRecords,
+        RelocateRecords { topic_name, first_offset, parts, mut batches, .. }: RelocateRecords,
     ) -> Result<(), String> {
         let index = self.applied_index;
+        for part in parts.iter().skip(1) {
+            let next = self.existing_topic_mut(&topic_name)?.batches_from(part.first_topic_offset).first();
+            let is_placed = next.is_some_and(|it| it.newest_copy_entry_index < it.append_entry_index);
+            self.staging.coverage.record(if is_placed {
+                "relocation split an extent at placed records"
+            } else {
+                "relocation split an extent"
+            });
+        }
+        let topic = self.existing_topic_mut(&topic_name)?;
+        for part in parts.iter().filter(|_| topic.retention.age_limit_ms().is_some()) {
+            let last = topic.locate_record(Offset(part.end_topic_offset.0 - 1));
+            if last.is_some_and(|(batch, _)| part.last_log_time_ms < topic.retention_age_start_ms(batch)) {
+                return Err(format!("a relocation lets {part:?} of topic {topic_name:?} expire early"));
+            }
+        }
+        self.new_copies.push((topic_name.clone(), first_offset));
+
         let topic = self.existing_topic_mut(&topic_name)?;
         while !batches.is_empty() {
             let copy = StoredBatch::take_verified(&mut batches).map_err(|error| error.to_string())?;
@@ -400,7 +368,7 @@ impl TopicModel {
             match topic.batches.get_mut(at) {
                 Some(it) if it.matches_relocated_copy(first_offset, copy.position, &batch) => {
                     it.newest_copy_entry_index = index;
-                    if copy.position != it.position {
+                    if copy.position.offset != it.position.offset {
                         it.trimmed_copies.push((copy.position, batch));
                     }
                 }

@@ -3,7 +3,6 @@
 use sequor_broker::core::time::MonotonicTime;
 use sequor_client::core::{
     BatchOutcome, ClientCoreEvent, DeliveredBatch, LocalProducerId, NotAppliedError, OpenProducerFailure,
-    SubscriptionFailure,
 };
 use sequor_protocol::{AppendResponse, Rejection, Response, Sequence};
 
@@ -67,22 +66,18 @@ impl SimClient {
                     self.switch_producer_name(now);
                 }
             }
-            ClientCoreEvent::Records { batches, names, .. } => {
+            ClientCoreEvent::Records { batches, names, next, .. } => {
+                recorder.topic_checker.check_read_and_advance(&mut self.log_reader, &batches, next)?;
                 self.producer_names.extend(names);
                 for stored in batches {
                     self.record_read(&stored, recorder)?;
                 }
             }
-            ClientCoreEvent::SubscriptionEnded {
-                reason: SubscriptionFailure::Rejected(Rejection::OffsetOutOfRange { first, .. }),
-                ..
-            } => {
-                self.subscription = self.core.subscribe(self.local_time(now), first);
-                self.reader_id += 1;
-                recorder.record(&HistoryEvent::Subscribed { reader: self.reader_id, from: first.0 })?;
-            }
             ClientCoreEvent::SubscriptionEnded { reason, .. } => {
-                return Err(InvariantViolation(format!("the subscription of {} ended: {reason}", self.name)));
+                recorder.topic_checker.check_failure_and_resume(&mut self.log_reader, &reason)?;
+                let from = self.log_reader.next_offset;
+                self.subscription =
+                    self.core.subscribe_filtered(self.local_time(now), from, self.log_reader.filter());
             }
             ClientCoreEvent::HandshakeFailed { reason, .. } => {
                 return Err(InvariantViolation(format!("{} rejects a broker's hello: {reason}", self.name)));
@@ -163,7 +158,7 @@ impl SimClient {
     }
 
     fn record_read(
-        &self,
+        &mut self,
         stored: &DeliveredBatch,
         recorder: &mut HistoryRecorder,
     ) -> Result<(), InvariantViolation> {
@@ -172,6 +167,12 @@ impl SimClient {
         let name = self.producer_names.get(&batch.producer()).unwrap_or(&session);
         let summary =
             record_content::validate_and_summarize_batch(name, *first_offset, batch, *records_to_skip)?;
+        // A reader in a history has no gaps. The topic checker has verified that this one may skip the records.
+        if summary.offset > self.recorded_read_end.0 {
+            self.reader_id += 1;
+            recorder.record(&HistoryEvent::Subscribed { reader: self.reader_id, from: summary.offset })?;
+        }
+        self.recorded_read_end = first_offset.plus(batch.record_count().into());
         recorder.record(&HistoryEvent::Read { reader: self.reader_id, batch: summary })
     }
 

@@ -215,10 +215,10 @@ impl SimClient {
                     let deadline = self.random_deadline(now, TIMEOUT_US);
                     self.core.call(
                         self.local_time(now),
-                        RetainRequest { oldest: Some(revision), history_ms: None },
+                        RetainRequest { oldest: Some(revision), history_ms: None, history_bytes: None },
                         deadline,
                     );
-                } else if draw < READS_PER_MILLE + COMPACTIONS_PER_MILLE + TRIMS_PER_MILLE {
+                } else if draw < READS_PER_MILLE + COMPACTIONS_PER_MILLE + TRIMS_PER_MILLE && self.trims_log {
                     let read = self.core.subscription_position(self.subscription).unwrap_or_default().0;
                     let before = Offset(random_in_range(&mut self.random, (read - read / 4, read)));
                     let deadline = self.random_deadline(now, TIMEOUT_US);
@@ -231,10 +231,12 @@ impl SimClient {
                     self.send_next_txn(now, recorder)?;
                 } else {
                     let history_ms = Some(random_in_range(&mut self.random, HISTORY_MS));
+                    // From one version to far more than a run writes.
+                    let history_bytes = history_ms.map(|ms| 64 << (ms % 20));
                     let deadline = self.random_deadline(now, TIMEOUT_US);
                     self.core.call(
                         self.local_time(now),
-                        RetainRequest { oldest: None, history_ms },
+                        RetainRequest { oldest: None, history_ms, history_bytes },
                         deadline,
                     );
                 }

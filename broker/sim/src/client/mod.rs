@@ -52,7 +52,7 @@ use self::{
 };
 use super::{
     brokers::{clock::SimClock, machine::CLUSTER},
-    checks::{invariants::InvariantViolation, topic_checker::TopicChecker},
+    checks::{invariants::InvariantViolation, reader_checker::CheckedReader, topic_checker::TopicChecker},
     random::{chance_per_mille, random_in_range},
 };
 use crate::consistency_check::{HistoryEvent, RecordDigest};
@@ -113,6 +113,8 @@ pub(super) struct SimClient {
     is_idle: bool,
     /// Whether the client also sends expensive requests.
     pub(super) sends_large_requests: bool,
+    /// Whether the client trims the log, which also advances the window.
+    pub(super) trims_log: bool,
     /// Present if the client also sends requests at the limits.
     size_limit_probe: Option<LimitProbe>,
     /// The producers that the client is retiring.
@@ -126,6 +128,9 @@ pub(super) struct SimClient {
     /// The brokers that the client is configured with at startup.
     pub(super) bootstrap_brokers: Vec<u64>,
     subscription: LocalSubscriptionId,
+    log_reader: CheckedReader,
+    /// The offset at which the history expects the next batch of that reader.
+    recorded_read_end: Offset,
     /// The reader ID, which is unique in the run because the checker follows each subscription separately.
     pub(super) reader_id: u64,
     producer_names: BTreeMap<ProducerId, String>,
@@ -199,10 +204,11 @@ impl SimClient {
 
     /// Creates a client that takes over the producer of `client`.
     pub(super) fn take_over_producer_of(client: &Self, reader: u64, seed: u64) -> Self {
-        let Self { is_anonymous, sends_large_requests, .. } = *client;
+        let Self { is_anonymous, sends_large_requests, trims_log, .. } = *client;
         Self {
             is_anonymous,
             sends_large_requests,
+            trims_log,
             staging: StagingWorkload::new(client.staging.pause_us_max),
             ..Self::new(&client.bootstrap_brokers, client.name.clone(), reader, seed)
         }
@@ -225,6 +231,7 @@ impl SimClient {
             is_anonymous: false,
             is_idle: false,
             sends_large_requests: false,
+            trims_log: true,
             size_limit_probe: None,
             retiring_producers: BTreeMap::new(),
             in_flight_batches: InFlightBatches::default(),
@@ -234,6 +241,8 @@ impl SimClient {
             staging: StagingWorkload::default(),
             bootstrap_brokers: brokers.to_vec(),
             subscription,
+            log_reader: CheckedReader::of_log(Offset(0)),
+            recorded_read_end: Offset(0),
             reader_id: reader << 32,
             producer_names: BTreeMap::new(),
             frozen_until: MonotonicTime(0),
@@ -259,6 +268,8 @@ impl SimClient {
         let from = Offset(random_in_range(&mut self.random, (position.0.saturating_sub(back), position.0)));
         (self.core, self.subscription) =
             start_core(&self.bootstrap_brokers, &mut self.random, self.clock.local_time(now), from);
+        self.log_reader = CheckedReader::of_log(from);
+        self.recorded_read_end = from;
         self.retiring_producers.clear();
         self.in_flight_batches.clear();
         self.queries.clear();

@@ -28,7 +28,7 @@ impl SimClient {
             self.staging.next_admin_request_at = now + pause_us;
             let request: Request = match random_in_range(&mut self.random, (0, 19)) {
                 0 => ListTransactionsRequest::first_page().into(),
-                1..=3 => {
+                1..=3 if self.trims_log => {
                     let read = self.core.subscription_position(self.subscription).unwrap_or_default();
                     let kept = random_in_range(&mut self.random, (0, KEPT_RECORDS_MAX));
                     TrimRequest { before: Offset(read.0.saturating_sub(kept)), reclaim_now: true }.into()

@@ -1,6 +1,6 @@
-//! The topic workload of a simulated client. It changes topics, appends to several of them in one transaction,
-//! searches them, and reads one topic or one producer at a time. The client's producer also writes to the topics
-//! (`record_content.rs`).
+//! The topic workload of a simulated client. It changes topics and retention rules, appends to several topics in one
+//! transaction, searches them, and has one reader of any kind at a time. The client's producer also writes to the
+//! topics (`record_content.rs`).
 //!
 //! All clients share a few topics, so that their changes conflict. `checks/topic_checker.rs` checks the results.
 
@@ -9,19 +9,19 @@ use std::collections::{BTreeMap, BTreeSet};
 use rand_chacha::ChaCha8Rng;
 use sequor_broker::core::time::MonotonicTime;
 use sequor_client::core::{
-    BatchOutcome, CallId, ClientCoreEvent, LocalProducerId, LocalSubscriptionId, SubscriptionFailure,
-    TargetBroker, Transaction,
+    BatchOutcome, CallId, ClientCoreEvent, LocalProducerId, LocalSubscriptionId, TargetBroker, Transaction,
 };
 use sequor_protocol::{
-    ChangeTopicRequest, Compare, CompareOp, GetEndRequest, ListTopicsRequest, Offset, OffsetSpec, Rejection,
-    Response, Sequence, TopicChange, TopicError, TopicInfo, TopicPrefix, TopicRetention,
+    ChangeTopicRequest, Compare, CompareOp, GetEndRequest, ListTopicsRequest, Offset, OffsetSpec, Response,
+    Sequence, SetRetentionRuleRequest, TopicChange, TopicInfo, TopicRetention,
 };
 
 use super::{NEVER, SimClient, TIMEOUT_US, history_recorder::HistoryRecorder, record_content};
 use crate::{
     checks::{
-        invariants::{InvariantViolation, violation_error},
-        topic_checker::{IndexedReader, IndexedSource, TopicChecker},
+        invariants::InvariantViolation,
+        reader_checker::{CheckedReader, Selection, SkippedRemovals},
+        topic_checker::TopicChecker,
     },
     consistency_check::{HistoryEvent, OffsetRange, anonymous_producer_name},
     random::{chance_per_mille, pick, random_in_range},
@@ -29,7 +29,7 @@ use crate::{
 
 /// The topics, each with the retention that it has most of the time.
 pub(super) const TOPICS: [(&str, TopicRetention); 5] = [
-    ("log", TopicRetention::Log),
+    ("log", TopicRetention::Inherited),
     ("kept/forever", TopicRetention::FOREVER),
     ("sized", TopicRetention::Own { age_ms: None, bytes: Some(12 << 10) }),
     ("kept/aged", TopicRetention::Own { age_ms: Some(15_000), bytes: None }),
@@ -52,6 +52,12 @@ const PRODUCER_READERS_PER_MILLE: u64 = 200;
 /// Share of the other readers, per mille, that read a prefix.
 const PREFIX_READERS_PER_MILLE: u64 = 300;
 const PREFIXES: [&str; 4] = ["", "kept/", "kept/forever#", "temporary#"];
+/// Share of the other readers, per mille, that read the whole log.
+const LOG_READERS_PER_MILLE: u64 = 200;
+/// Share of the listings, per mille, after which the client sets or removes a retention rule.
+const RULE_CHANGES_PER_MILLE: u64 = 200;
+/// The prefixes of the rules. Three of them compete for the topic that usually inherits its retention.
+const RULE_PREFIXES: [&str; 5] = ["", "l", "log", "kept/", "temp"];
 /// Maximum time that a search goes back from the last write of its topic, in milliseconds.
 const SEARCH_BACK_MS_MAX: u64 = 30_000;
 const TRANSACTION_RECORDS: (u64, u64) = (1, 4);
@@ -59,7 +65,7 @@ const TRANSACTION_RECORDS: (u64, u64) = (1, 4);
 /// The state of a client's topic workload.
 #[derive(Debug, Default)]
 pub(super) struct TopicWorkload {
-    reader: Option<(LocalSubscriptionId, IndexedReader)>,
+    reader: Option<(LocalSubscriptionId, CheckedReader)>,
     /// All subscriptions of the workload. Events for abandoned ones may still arrive.
     subscriptions: BTreeSet<LocalSubscriptionId>,
     /// The transactions without an outcome. Each record has an attempt ID in the history, and a topic.
@@ -101,7 +107,7 @@ impl SimClient {
             self.topic_workload.next_action_at = now + random_in_range(&mut self.random, (0, pause_us_max));
             let draw = random_in_range(&mut self.random, (0, 999));
             if draw < NEW_READERS_PER_MILLE {
-                let reader = self.random_reader();
+                let reader = self.random_reader(&recorder.topic_checker);
                 self.replace_reader(now, reader);
             } else if draw < NEW_READERS_PER_MILLE + TRANSACTIONS_PER_MILLE {
                 self.transact_on_topics(now, recorder)?;
@@ -114,32 +120,40 @@ impl SimClient {
         Ok(self.topic_workload.next_action_at)
     }
 
-    /// Returns a reader of a random topic or producer. Half of the readers start at the oldest record.
-    fn random_reader(&mut self) -> IndexedReader {
-        let (source, end) = if let Some(name) = self.staging.producer_name()
+    /// Returns a random reader. Half of the readers start at offset 0.
+    fn random_reader(&mut self, checker: &TopicChecker) -> CheckedReader {
+        let mut end = self.core.subscription_position(self.subscription);
+        let selection = if let Some(name) = self.staging.producer_name()
             && chance_per_mille(&mut self.random, STAGING_READERS_PER_MILLE)
         {
-            let sources = [IndexedSource::Producer(name.clone()), IndexedSource::Keys("k\x07")];
-            (pick(&mut self.random, &sources).clone(), self.core.subscription_position(self.subscription))
+            pick(&mut self.random, &[Selection::Producer(name.clone()), Selection::Keys("k\x07")]).clone()
         } else if !self.is_anonymous && chance_per_mille(&mut self.random, PRODUCER_READERS_PER_MILLE) {
-            (IndexedSource::Producer(self.name.clone()), self.core.subscription_position(self.subscription))
+            Selection::Producer(self.name.clone())
         } else if chance_per_mille(&mut self.random, PREFIX_READERS_PER_MILLE) {
-            let end = self.core.subscription_position(self.subscription);
-            let skips_removed_before =
-                end.filter(|_| chance_per_mille(&mut self.random, 500)).unwrap_or_default();
-            let prefix = (*pick(&mut self.random, &PREFIXES)).to_owned();
-            (IndexedSource::Prefix(TopicPrefix { prefix, skips_removed_before }), end)
+            let prefix = *pick(&mut self.random, &PREFIXES);
+            Selection::Prefix(prefix)
+        } else if chance_per_mille(&mut self.random, LOG_READERS_PER_MILLE) {
+            Selection::Log
         } else {
             let (name, _) = *pick(&mut self.random, &TOPICS);
-            (IndexedSource::Topic(name, None), self.topic_workload.topic_info(name).map(|info| info.end))
+            end = self.topic_workload.topic_info(name).map(|info| info.end);
+            Selection::Topic(name, None)
         };
+        let skipped = *pick(
+            &mut self.random,
+            &[SkippedRemovals::NONE, checker.removals_so_far(), SkippedRemovals::ALL],
+        );
         let last = end.filter(|_| chance_per_mille(&mut self.random, 500)).unwrap_or_default();
-        IndexedReader { source, next_offset: Offset(random_in_range(&mut self.random, (0, last.0))) }
+        CheckedReader {
+            selection,
+            skipped,
+            next_offset: Offset(random_in_range(&mut self.random, (0, last.0))),
+        }
     }
 
-    fn replace_reader(&mut self, now: MonotonicTime, reader: IndexedReader) {
+    fn replace_reader(&mut self, now: MonotonicTime, reader: CheckedReader) {
         let subscription =
-            self.core.subscribe_filtered(self.local_time(now), reader.next_offset, reader.source.filter());
+            self.core.subscribe_filtered(self.local_time(now), reader.next_offset, reader.filter());
         self.topic_workload.subscriptions.insert(subscription);
         if let Some((previous, _)) = self.topic_workload.reader.replace((subscription, reader)) {
             self.core.unsubscribe(previous);
@@ -217,6 +231,21 @@ impl SimClient {
         }
     }
 
+    fn maybe_change_retention_rule(&mut self, now: MonotonicTime) {
+        if chance_per_mille(&mut self.random, RULE_CHANGES_PER_MILLE) {
+            let prefix = (*pick(&mut self.random, &RULE_PREFIXES)).to_owned();
+            let is_removed = chance_per_mille(&mut self.random, 300);
+            let retention =
+                if is_removed { TopicRetention::Inherited } else { pick(&mut self.random, &TOPICS).1 };
+            let deadline = self.random_deadline(now, TIMEOUT_US);
+            self.core.call(
+                self.local_time(now),
+                SetRetentionRuleRequest { may_shorten: true, prefix, retention },
+                deadline,
+            );
+        }
+    }
+
     /// Asks any broker for the offset of a random topic at a past time, or at a log offset.
     fn send_random_offset_lookup(&mut self, now: MonotonicTime) {
         let Some(info) = self.topic_workload.topic_info(pick(&mut self.random, &TOPICS).0).cloned() else {
@@ -258,6 +287,7 @@ impl SimClient {
                 *listed_topics = page.topics;
                 if !self.has_fault_phase_ended {
                     self.configure_or_mutate_topics(now);
+                    self.maybe_change_retention_rule(now);
                     self.send_random_offset_lookup(now);
                 }
             }
@@ -277,8 +307,9 @@ impl SimClient {
             ClientCoreEvent::SubscriptionEnded { subscription, reason }
                 if subscriptions.contains(&subscription) =>
             {
-                if let Some((_, ended)) = reader.take_if(|(current, _)| *current == subscription) {
-                    self.replace_reader(now, reader_after_failure(ended, &reason, &recorder.topic_checker)?);
+                if let Some((_, mut ended)) = reader.take_if(|(current, _)| *current == subscription) {
+                    recorder.topic_checker.check_failure_and_resume(&mut ended, &reason)?;
+                    self.replace_reader(now, ended);
                 }
             }
             ClientCoreEvent::WriteFinished { producer, first, ref outcome, .. } => {
@@ -306,41 +337,6 @@ fn random_topic_change(random: &mut ChaCha8Rng, info: &TopicInfo) -> Option<Topi
         83.. => Some(TopicChange::SetRetention(info.id, pick(random, &TOPICS).1)),
         _ => None,
     }
-}
-
-/// Checks why a subscription has ended, and returns the reader that continues at the start of the same source.
-fn reader_after_failure(
-    ended: IndexedReader,
-    reason: &SubscriptionFailure,
-    checker: &TopicChecker,
-) -> Result<IndexedReader, InvariantViolation> {
-    if let (
-        IndexedSource::Prefix(topics),
-        SubscriptionFailure::Rejected(Rejection::Topic { reason: TopicError::Trimmed, .. }),
-    ) = (&ended.source, reason)
-    {
-        let topics = TopicPrefix { skips_removed_before: checker.end_offset(), ..topics.clone() };
-        return Ok(IndexedReader { source: IndexedSource::Prefix(topics), ..ended });
-    }
-
-    let next_offset = match reason {
-        SubscriptionFailure::Rejected(Rejection::OffsetOutOfRange { first, end, .. })
-            if !(first..=end).contains(&&ended.next_offset) =>
-        {
-            *first
-        }
-        SubscriptionFailure::Rejected(Rejection::Topic {
-            reason: TopicError::Deleted | TopicError::NotFound,
-            ..
-        }) if checker.is_topic_deleted(&ended) != Some(false) => Offset(0),
-        _ => return violation_error(format!("the subscription of {ended:?} ended: {reason}")),
-    };
-
-    let source = match ended.source {
-        IndexedSource::Topic(name, _) => IndexedSource::Topic(name, None),
-        other => other,
-    };
-    Ok(IndexedReader { source, next_offset })
 }
 
 /// Records the outcome of each record of a transaction, if it is known.

@@ -156,6 +156,9 @@ pub enum FaultProfile {
     /// Short runs with many staged transactions, trims and restores. The faults are those of `Swarm`, and always
     /// include bit rot and long downtimes.
     Transactions,
+    /// Short runs on volumes that the retained records can fill, with the faults of `Swarm`. In most runs, no client
+    /// trims the log.
+    Space,
 }
 
 /// The faults of a run, ordered by time.

@@ -273,7 +273,7 @@ fn start_core(disk: &MemoryDisk, now: MonotonicTime) -> BrokerCore {
     let RecoveredLog { log, commit_index, .. } = opened.expect("the log is readable");
 
     let settings = CoreSettings {
-        retention: Default::default(),
+        window: Default::default(),
         cluster: CLUSTER,
         timeline: TIMELINE,
         broker: BrokerId(1),

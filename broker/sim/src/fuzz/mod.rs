@@ -19,8 +19,8 @@ use bytes::Bytes;
 use sequor_client::core::Transaction;
 use sequor_protocol::{
     AppendRequest, IdempotencyKey, KeyRange, Op, OpResult, ProducerId, ProducerInfo, RangeQuery,
-    RangeRequest, Request, Response, RetainRequest, Sequence, StageRequest, StageTarget, StagedAction,
-    SubscribeRequest, TransactionOwner, TrimRequest, WatchQuery,
+    RangeRequest, RecordFilter, RemovalId, Request, Response, RetainRequest, Sequence, StageRequest,
+    StageTarget, StagedAction, SubscribeRequest, TransactionOwner, TrimRequest, WatchQuery,
     batch::{BatchBuilder, Record},
     limits::{
         BATCH_BYTES_MAX, BATCH_RECORDS_MAX, HEADER_NAME_BYTES_MAX, HEADERS_MAX, KEY_BYTES_MAX, LIST_MAX,
@@ -191,7 +191,8 @@ impl LimitsHarness {
 
     fn read_stream(&mut self, source: &mut RandomChoices<'_>) {
         if source.one_in(3) {
-            self.broker.read_stream(SubscribeRequest::all(self.broker.core.first_offset()));
+            let filter = RecordFilter::default().skipping_removals_up_to(RemovalId::ALL);
+            self.broker.read_stream(SubscribeRequest::filtered(self.broker.core.first_offset(), filter));
             return;
         }
 
@@ -203,12 +204,12 @@ impl LimitsHarness {
         self.broker.read_stream(WatchQuery { keys, from, snapshot, previous, replay_from_log: replays });
     }
 
-    /// Trims all records, compacts all old revisions, and lets the broker delete the segments.
+    /// Trims the records without a topic, compacts all old revisions, and lets the broker delete the segments.
     fn trim_and_compact_all(&mut self, source: &mut RandomChoices<'_>) {
         let state = self.broker.core.state();
         let before = state.end_offset();
         let oldest = Some(state.kv().revision());
-        self.broker.call_with_retries(RetainRequest { oldest, history_ms: None });
+        self.broker.call_with_retries(RetainRequest { oldest, history_ms: None, history_bytes: None });
         for _ in 0..source.random_size(4) {
             self.broker.call_with_retries(TrimRequest { before, reclaim_now: true });
             self.broker.write_checkpoint();

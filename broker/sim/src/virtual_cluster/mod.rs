@@ -112,7 +112,7 @@ mod transport;
 
 use std::{pin::Pin, sync::Arc, time::Duration};
 
-use sequor_broker::core::RetentionPolicy;
+use sequor_protocol::TopicRetention;
 use sequor_protocol::limits::MEMBERS_MAX;
 
 use self::simulator_handle::{ShutdownGuard, SimulationBridge};
@@ -158,7 +158,7 @@ impl SimulationBuilder {
     pub fn new(seed: u64) -> Self {
         let settings = EmbeddedSettings {
             broker_count: 3,
-            retention: RetentionPolicy::default(),
+            retention: TopicRetention::FOREVER,
             network: NetworkProfile::default().to_conditions(),
             has_production_timers: false,
         };
@@ -177,10 +177,10 @@ impl SimulationBuilder {
         self
     }
 
-    /// Makes the brokers trim records that are older than `age`, in segments of 2 MiB. By default they keep all
-    /// records.
+    /// Sets the cluster's default retention to this age. By default, topics keep all records.
     pub fn retention(mut self, age: Duration) -> Self {
-        self.settings.retention.age_ms = Some(u64::try_from(age.as_millis()).unwrap_or(u64::MAX));
+        let age_ms = Some(u64::try_from(age.as_millis()).unwrap_or(u64::MAX));
+        self.settings.retention = TopicRetention::Own { age_ms, bytes: None };
         self
     }
 

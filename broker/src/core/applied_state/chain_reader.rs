@@ -9,8 +9,8 @@
 
 use bytes::Bytes;
 use sequor_protocol::{
-    BatchLocation, BatchPosition, Offset, Rejection, StoredBatch, TopicPosition, batch::Batch,
-    limits::BATCH_BYTES_MAX,
+    BatchLocation, BatchPosition, Offset, Rejection, StoredBatch, batch::Batch, limits::BATCH_BYTES_MAX,
+    stored_batch::PREFIX_BYTES,
 };
 use sequor_state::{
     ops::{ExtentBatch, Placement},
@@ -42,10 +42,10 @@ pub(in crate::core) enum ChainKind {
 
 impl ChainKind {
     /// Returns the offset of a position as this chain counts it, and the chain's previous link.
-    fn link(self, position: &BatchPosition) -> Option<(Offset, Option<BatchLocation>)> {
+    fn link(self, position: &BatchPosition) -> (Offset, Option<BatchLocation>) {
         match self {
-            Self::Producer | Self::Run => Some((position.offset, position.previous)),
-            Self::Topic => position.topic.map(|topic| (topic.offset, topic.previous)),
+            Self::Producer | Self::Run => (position.offset, position.previous),
+            Self::Topic => (position.topic.offset, position.topic.previous),
         }
     }
 }
@@ -86,16 +86,20 @@ impl ChainedBatch {
 
     /// Describes the batches of a topic for the split of their extent. Those of one placement become one.
     pub(super) fn to_extent_batches(batches: &[Self]) -> Vec<ExtentBatch> {
-        let describe = |run: &[Self]| ExtentBatch {
+        batches.chunk_by(|one, next| one.location == next.location).map(Self::describe).collect()
+    }
+
+    /// Describes one or more batches at the same location.
+    pub(super) fn describe(run: &[Self]) -> ExtentBatch {
+        ExtentBatch {
             topic_offset: run[0].first_offset,
             log_offset: run[0].position.offset,
             record_count: run.iter().map(|it| it.batch.record_count()).sum(),
             stored_bytes: run.iter().map(|it| it.encoded.len() as u32).sum(),
-            written_at_ms: run[0].position.topic.expect("the chain is that of a topic").written_ms,
+            written_at_ms: run[0].position.topic.written_ms,
             chain_end_location: run[0].location,
             first_entry_index: run[0].entry_index,
-        };
-        batches.chunk_by(|one, next| one.location == next.location).map(describe).collect()
+        }
     }
 
     /// Gives a batch of a run the position that its placement assigns. `location` is that of the placement.
@@ -104,9 +108,8 @@ impl ChainedBatch {
         let first_unacked = self.batch.first_sequence();
         let encoded = StoredBatch { position, first_unacked, batch: self.batch.into_bytes() }.to_bytes();
         // The batch refers to the copy, so that it does not keep the segment with the original.
-        let batch = Batch::parse_trusted(encoded.slice(position.encoded_prefix_len()..));
-        let (first_offset, previous_location) =
-            kind.link(&position).expect("a topic's placement has a topic");
+        let batch = Batch::parse_trusted(encoded.slice(PREFIX_BYTES..));
+        let (first_offset, previous_location) = kind.link(&position);
         Self {
             first_offset,
             position,
@@ -119,20 +122,22 @@ impl ChainedBatch {
         }
     }
 
-    /// Returns the batch as it is stored, but without its records before the topic offset `first`.
-    pub(super) fn encode_from_offset(&self, first: Offset) -> Bytes {
-        let count = first.0.saturating_sub(self.first_offset.0);
-        if count == 0 {
-            return self.encoded.clone();
+    /// Returns a copy without the records before the topic offset `first`, whose topic chain continues at `previous`.
+    pub(super) fn encode_copy(&self, first: Offset, previous: Option<BatchLocation>) -> Bytes {
+        let mut position = self.position;
+        position.topic.previous = previous;
+        let mut batch = self.batch.bytes().clone();
+        let removed = first.0 - self.first_offset.0;
+        if removed > 0 {
+            let rest = self.batch.without_first_records(removed as u32);
+            let rest = rest.expect("the leader has validated the records, and the last one is not trimmed");
+            // If the producer has compressed much better, the extent might no longer fit into an entry.
+            if rest.len() <= batch.len().max(BATCH_BYTES_MAX / 2) {
+                batch = rest;
+                position.offset = position.offset.plus(removed);
+                position.topic.offset = first;
+            }
         }
-        let batch = self.batch.without_first_records(count as u32);
-        let batch = batch.expect("the leader has validated the records, and the last one is not trimmed");
-        if batch.len() > self.batch.bytes().len().max(BATCH_BYTES_MAX / 2) {
-            // The producer has compressed much better, and the extent might no longer fit into an entry.
-            return self.encoded.clone();
-        }
-        let topic = self.position.topic.map(|topic| TopicPosition { offset: first, ..topic });
-        let position = BatchPosition { offset: self.position.offset.plus(count), topic, ..self.position };
         StoredBatch { position, first_unacked: self.batch.first_sequence(), batch }.to_bytes()
     }
 }
@@ -265,7 +270,7 @@ impl ChainReader {
         (placement, location): (&Placement, BatchLocation),
         from: Offset,
     ) -> ChainRead {
-        let (first, _) = kind.link(&placement.position_after(0)).expect("a topic's placement has a topic");
+        let (first, _) = kind.link(&placement.position_after(0));
         let skipped = from.0.saturating_sub(first.0);
         if skipped >= placement.run().record_count.into() {
             return Ok(Ok(Vec::new()));
@@ -304,26 +309,21 @@ impl ChainReader {
     }
 
     /// Finds the first readable record of an extent whose log offset is at least `log_offset`. The extent must end
-    /// after that offset. Returns the record's topic offset, its log offset, and the first entry that the extent
-    /// needs from there on.
+    /// after that offset. Returns the record's topic offset.
     pub(in crate::core) fn find_record_from_log_offset(
         &mut self,
         applied: AppliedView<'_>,
         (topic, extent): (&Topic, &Extent),
         log_offset: Offset,
-    ) -> ChainRead<(Offset, Offset, Index)> {
+    ) -> ChainRead<Offset> {
         Ok(self.read_extent(applied, topic, extent)?.map(|batches| {
             let ends_later =
                 |it: &ChainedBatch| it.position.offset.plus(it.batch.record_count().into()) > log_offset;
-            let rest =
-                &batches[batches.iter().position(ends_later).expect("the extent ends after the offset")..];
-            let ChainedBatch { first_offset, position, entry_index, .. } = &rest[0];
-            let first_index = rest.iter().map(|it| it.entry_index).fold(*entry_index, Index::min);
-            let skipped = log_offset
-                .0
-                .saturating_sub(position.offset.0)
-                .max(topic.first_offset().0.saturating_sub(first_offset.0));
-            (first_offset.plus(skipped), position.offset.plus(skipped), first_index)
+            let found = batches.into_iter().find(ends_later).expect("the extent ends after the offset");
+            found
+                .first_offset
+                .plus(log_offset.0.saturating_sub(found.position.offset.0))
+                .max(topic.first_offset())
         }))
     }
 }
@@ -343,7 +343,7 @@ fn decode_item(kind: ChainKind, location: BatchLocation, mut data: Bytes) -> Res
         let mut encoded = data.clone();
         let StoredBatch { position, batch, .. } = StoredBatch::take_verified(&mut data)?;
         encoded.truncate(encoded.len() - data.len());
-        let (first_offset, previous_location) = kind.link(&position).ok_or(malformed.clone())?;
+        let (first_offset, previous_location) = kind.link(&position);
         batches.push(ChainedBatch {
             first_offset,
             position,

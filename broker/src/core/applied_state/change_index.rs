@@ -7,7 +7,7 @@
 //!
 //! A relocation copies revisions in ascending order, so the readable revisions with a copy come first. The copies can
 //! be in any order in the log, because they are relocated again when they get old. The sparse index by revision finds
-//! the originals.
+//! the originals. A copy omits the changes of progress keys that are compacted, so a busy id sequence costs it little.
 
 use std::ops::Range;
 
@@ -24,15 +24,15 @@ use super::sparse_index::{ByteCounter, SparseIndex};
 /// Where a search for the change of a revision continues.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::core) enum ChangeLocation {
-    /// This entry has a copy of the change.
-    Copy(Index),
+    /// The entry `index` has the copies from this change up to, but not including, `end_revision`. It may omit some.
+    Copy { index: Index, end_revision: Revision },
     /// This entry or a later one made the change.
     Original(Index),
 }
 
 impl ChangeLocation {
     pub(in crate::core) fn entry_index(self) -> Index {
-        let (Self::Copy(index) | Self::Original(index)) = self;
+        let (Self::Copy { index, .. } | Self::Original(index)) = self;
         index
     }
 
@@ -42,7 +42,7 @@ impl ChangeLocation {
         effect: &EntryEffect,
     ) -> impl Iterator<Item = KeyChanges<'_>> {
         let copies = match (self, effect) {
-            (Self::Copy(_), EntryEffect::RelocateChanges(copy)) => Some(copy.op.changes()),
+            (Self::Copy { .. }, EntryEffect::RelocateChanges(copy)) => Some(copy.op.changes()),
             _ => None,
         };
         let original = effect.key_changes().filter(|_| matches!(self, Self::Original(_)));
@@ -55,8 +55,21 @@ impl ChangeLocation {
 struct CopiedRevisions {
     revisions: Range<u64>,
     copy_entry_index: Index,
-    /// The mean size of a revision in bytes.
-    mean_revision_bytes: u64,
+    size_bytes: u64,
+}
+
+impl CopiedRevisions {
+    /// Returns the part within `bounds`, with a proportional share of the size. Returns `None` if it is empty.
+    fn part_within(&self, bounds: Range<u64>) -> Option<Self> {
+        let Range { start, end } = self.revisions;
+        let revisions = start.max(bounds.start)..end.min(bounds.end);
+        let count = revisions.end.checked_sub(revisions.start).filter(|count| *count > 0)?;
+        Some(Self {
+            revisions,
+            size_bytes: self.size_bytes.saturating_mul(count).div_ceil(end - start),
+            ..*self
+        })
+    }
 }
 
 /// The locations of the relocated changes, and the sizes of all changes.
@@ -68,12 +81,16 @@ pub(super) struct ChangeIndex {
     /// No readable change without a copy is in an entry before this index, even if its mark is. Never decreases.
     min_unrelocated_index: Index,
     original_change_bytes: ByteCounter,
+    /// The changes that only set progress keys, which `original_change_bytes` excludes.
+    progress_change_bytes: ByteCounter,
 }
 
 impl ChangeIndex {
-    /// Records that the entry at `index` has made changes of this many bytes.
-    pub(super) fn record_new_change_bytes(&mut self, index: Index, bytes: usize) {
-        self.original_change_bytes.record(index, bytes);
+    /// Records that the entry at `index` has made changes of `bytes` bytes, of which `progress_bytes` only set progress
+    /// keys.
+    pub(super) fn record_new_change_bytes(&mut self, index: Index, bytes: usize, progress_bytes: usize) {
+        self.original_change_bytes.record(index, bytes - progress_bytes);
+        self.progress_change_bytes.record(index, progress_bytes);
     }
 
     /// Records a copy of `bytes` bytes in the entry at `copy_entry_index`. It replaces earlier copies of its revisions.
@@ -84,29 +101,28 @@ impl ChangeIndex {
         bytes: usize,
     ) {
         self.min_unrelocated_index = self.min_unrelocated_index.max(copy.relocated_before_index);
-        if copy.writes_by_revision.is_empty() {
+        if copy.revision_count == 0 {
             return;
         }
 
         let start = copy.prev_revision.0 + 1;
-        let end = start + copy.writes_by_revision.len() as u64;
-        let mean_revision_bytes = bytes.div_ceil(copy.writes_by_revision.len()) as u64;
+        let end = start + copy.revision_count;
         let overlapping = self.relocated_copy_position(start)
             ..self.relocated_copies.partition_point(|it| it.revisions.start < end);
         let replaced = &self.relocated_copies[overlapping.clone()];
         let parts = [
-            replaced.first().map(|it| CopiedRevisions { revisions: it.revisions.start..start, ..*it }),
-            Some(CopiedRevisions { revisions: start..end, copy_entry_index, mean_revision_bytes }),
-            replaced.last().map(|it| CopiedRevisions { revisions: end..it.revisions.end, ..*it }),
+            replaced.first().and_then(|it| it.part_within(0..start)),
+            Some(CopiedRevisions { revisions: start..end, copy_entry_index, size_bytes: bytes as u64 }),
+            replaced.last().and_then(|it| it.part_within(end..u64::MAX)),
         ];
-        self.relocated_copies
-            .splice(overlapping, parts.into_iter().flatten().filter(|it| !it.revisions.is_empty()));
+        self.relocated_copies.splice(overlapping, parts.into_iter().flatten());
     }
 
     /// Discards what refers to entries before `index`, the new start of the log.
     pub(super) fn trim_before(&mut self, index: Index) {
         self.relocated_copies.retain(|copy| copy.copy_entry_index >= index);
         self.original_change_bytes.trim_before(index);
+        self.progress_change_bytes.trim_before(index);
         self.min_unrelocated_index = self.min_unrelocated_index.max(index);
     }
 
@@ -118,11 +134,13 @@ impl ChangeIndex {
     }
 
     /// Returns the entry with the newest copy of a revision, if it has one.
-    pub(super) fn newest_relocation_index(&self, revision: Revision) -> Option<Index> {
-        self.relocated_copies_from(revision)
-            .next()
-            .filter(|copy| copy.revisions.start <= revision.0)
-            .map(|copy| copy.copy_entry_index)
+    pub(super) fn newest_copy(&self, revision: Revision) -> Option<ChangeLocation> {
+        self.relocated_copies_from(revision).next().filter(|copy| copy.revisions.start <= revision.0).map(
+            |copy| ChangeLocation::Copy {
+                index: copy.copy_entry_index,
+                end_revision: Revision(copy.revisions.end),
+            },
+        )
     }
 
     /// Returns the first revision from `from` on that has no copy at or after the entry `index`.
@@ -149,18 +167,17 @@ impl ChangeIndex {
         originals: &SparseIndex,
     ) -> impl Iterator<Item = (Index, u64)> {
         let first = kv.oldest_revision().plus(1);
-        let copies = self.relocated_copies_from(first).map(move |copy| {
-            (
-                copy.copy_entry_index,
-                (copy.revisions.end - copy.revisions.start.max(first.0)) * copy.mean_revision_bytes,
-            )
-        });
+        let copies =
+            self.relocated_copies_from(first).filter_map(move |copy| copy.part_within(first.0..u64::MAX));
         let first_original = self.first_unrelocated_index(kv, originals).unwrap_or(Index::MAX);
-        copies.chain(
-            self.original_change_bytes
-                .bytes_by_marked_entry()
-                .filter(move |(index, _)| *index >= first_original),
-        )
+        let first_progress =
+            first_original.max(originals.index_lower_bound(kv.oldest_progress_revision().0 + 1));
+        let counters =
+            [(&self.original_change_bytes, first_original), (&self.progress_change_bytes, first_progress)];
+        let unrelocated = counters.into_iter().flat_map(|(counter, first_index)| {
+            counter.bytes_by_marked_entry().filter(move |(index, _)| *index >= first_index)
+        });
+        copies.map(|copy| (copy.copy_entry_index, copy.size_bytes)).chain(unrelocated)
     }
 
     fn first_unrelocated_index(&self, kv: &KvView, originals: &SparseIndex) -> Option<Index> {
@@ -183,6 +200,7 @@ impl ChangeIndex {
     /// Asserts that the copies ascend, and omit only compacted revisions.
     pub(super) fn check_invariants(&self, kv: &KvView, applied_index: Index) {
         self.original_change_bytes.check_invariants(applied_index);
+        self.progress_change_bytes.check_invariants(applied_index);
         let mut end = 0;
         for copy @ CopiedRevisions { revisions, .. } in &self.relocated_copies {
             assert!(end <= revisions.start && !revisions.is_empty(), "{copy:?} is out of order");
@@ -206,13 +224,13 @@ mod tests {
             let mut changes = ChangeIndex::default();
             let mut model = [None; 40];
             for (index, (prev, count)) in (1..).zip(copies) {
-                let revisions = vec![Vec::new(); count];
-                let copy = RelocateChanges { prev_revision: Revision(prev as u64), writes_by_revision: revisions,
+                let copy = RelocateChanges { prev_revision: Revision(prev as u64), revision_count: count as u64,
                     ..Default::default() };
                 changes.record_relocation(index, &copy, 100);
                 model[prev + 1..][..count].fill(Some(index));
             }
-            prop_assert!((0..40).map(|revision| changes.newest_relocation_index(Revision(revision))).eq(model));
+            let found = (0..40).map(|revision| changes.newest_copy(Revision(revision)));
+            prop_assert!(found.map(|copy| copy.map(ChangeLocation::entry_index)).eq(model));
         }
     }
 }

@@ -1,11 +1,12 @@
 //! The driver's interface for writing checkpoints and deleting the log before them (`log_pins.rs`).
 
-use sequor_protocol::{RetentionStatus, SegmentResourceKind, TopicErasure};
+use sequor_protocol::{RetentionStatus, SegmentResourceKind, SpacePressure, TopicErasure};
 use sequor_wal::{Checkpoint, DeleteSegmentsTask, Index};
 
 use super::{erasure, indexed_state_machine::AppliedView, retention::is_reclaim_urgent};
 use crate::core::{
-    BrokerCore, CoreStartupState, HaltReason, RetentionPolicy, StatePins, TransferId, time::MonotonicTime,
+    BrokerCore, CoreStartupState, HaltReason, StatePins, TransferId, replica::volume::VolumeSample,
+    time::MonotonicTime,
 };
 
 /// The holds of transfers keep nothing while the disk has less free space than this many segments.
@@ -44,10 +45,19 @@ impl BrokerCore {
         self.log_pins.newest_checkpoint().is_some_and(|pins| pins.applied_index > 0)
     }
 
-    /// Returns the retention policy that this broker applies as the leader.
+    /// Returns the size limit of the window in bytes, unless it depends on a volume that is not measured.
     #[must_use]
-    pub fn retention_policy(&self) -> RetentionPolicy {
-        self.settings.retention
+    pub fn window_bytes_max(&self) -> Option<u64> {
+        self.settings.window.bytes_max(self.applied_view())
+    }
+
+    /// Records the free space of the volume in bytes. Without these calls, the broker notices only a full disk.
+    pub fn set_free_disk_bytes(&mut self, now: MonotonicTime, free: u64) -> SpacePressure {
+        let state = self.state.machine();
+        let live = state.topics().stored_bytes()
+            + state.staging().open_transactions().map(|transaction| transaction.bytes).sum::<u64>()
+            + self.log_pins.newest_checkpoint().map_or(0, |newest| newest.live_key_bytes);
+        self.replica.update_volume(now, VolumeSample { free, live, is_deleting: self.is_deleting_segments })
     }
 
     /// Returns whether a checkpoint is due, given that the latest one is at index `newest`. One is due after `every`
@@ -90,13 +100,16 @@ impl BrokerCore {
                 || self.retention.is_reclaiming_space(self.applied_view())
                 || self.log_pins.deletable_end_index(self.log()).is_some(),
             has_usable_checkpoint: self.log_pins.is_checkpoint_covered_by_log(self.log()),
+            space: self.replica.volume.status(),
+            relocated_bytes: self.state.relocated_bytes(),
         }
     }
 
     /// Ends or suspends the holds of transfers that have expired, or for which the disk has no room.
     pub(in crate::core) fn expire_or_suspend_log_holds(&mut self, now: MonotonicTime) {
         let free_bytes_min = FREE_SEGMENTS_MIN * self.log().settings().segment_bytes;
-        let is_low = self.host_stats.disk_space.is_some_and(|space| space.free < free_bytes_min);
+        let is_low = self.host_stats.disk_space.is_some_and(|space| space.free < free_bytes_min)
+            || self.replica.volume.is_in_headroom;
         // Deleting held segments frees space, descriptors and mappings, but does not make the state smaller.
         let exhausted =
             self.replica.exhausted_resource().filter(|kind| *kind != SegmentResourceKind::Checkpoint);
@@ -121,7 +134,6 @@ impl BrokerCore {
         Some(erasure::estimate_topic_erasure(
             topic,
             self.applied_view(),
-            self.settings.retention,
             &self.log_pins,
             self.replica.log_time_ms(now),
         ))
@@ -136,7 +148,7 @@ impl BrokerCore {
             transfer,
             first_index,
             self.replica.log(),
-            self.settings.retention,
+            self.window_bytes_max(),
         );
     }
 

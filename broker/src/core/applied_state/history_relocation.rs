@@ -12,6 +12,8 @@ use crate::core::{HaltReason, reads::DiskReadRetries};
 const SCAN_BYTES_MAX: usize = 4 << 20;
 /// What an entry counts towards [`SCAN_BYTES_MAX`] in addition to its size.
 const SCAN_BYTES_PER_ENTRY: usize = 1 << 10;
+/// What an omitted change counts towards [`SCAN_BYTES_MAX`] in addition to its size.
+const SCAN_BYTES_PER_OMISSION: usize = 512;
 
 /// The result of one step of a [`HistoryScan`].
 #[derive(Debug)]
@@ -31,7 +33,9 @@ pub(super) struct HistoryScan {
     next_revision: Revision,
     /// No entry before this index made `next_revision`.
     next_scan_index: Index,
-    writes_by_revision: Vec<Vec<KeyWrite>>,
+    /// Number of revisions that are collected or omitted.
+    revision_count: u64,
+    writes_by_revision: Vec<(u64, Vec<KeyWrite>)>,
     collected_values: Vec<u8>,
     collected_bytes: usize,
     write_count: usize,
@@ -51,11 +55,12 @@ impl HistoryScan {
         if self.next_revision <= oldest {
             *self = Self { next_revision: oldest.plus(1), ..Self::default() };
         }
-        if self.writes_by_revision.is_empty() {
+        if self.revision_count == 0 {
             self.next_revision =
                 applied.state.change_index().first_revision_stored_before(self.next_revision, end_index);
         }
 
+        let oldest_progress = applied.machine().kv().oldest_progress_revision();
         let mut scanned_bytes = 0;
         while scanned_bytes < SCAN_BYTES_MAX {
             let location = applied.locate_change(self.next_revision, self.next_scan_index);
@@ -80,7 +85,18 @@ impl HistoryScan {
                         continue;
                     }
 
-                    assert_eq!(revision, self.next_revision, "the log has every readable revision");
+                    let is_copy = matches!(location, ChangeLocation::Copy { .. });
+                    assert!(
+                        is_copy || revision == self.next_revision,
+                        "the log lacks a revision before {revision}"
+                    );
+                    if revision <= oldest_progress && change.is_progress_only() {
+                        scanned_bytes += SCAN_BYTES_PER_OMISSION;
+                        self.advance_to(revision.plus(1));
+                        continue;
+                    }
+
+                    self.advance_to(revision);
                     self.collected_bytes += change.encoded_bytes();
                     self.write_count += change.key_writes.len();
                     if !self.writes_by_revision.is_empty()
@@ -89,17 +105,26 @@ impl HistoryScan {
                         return Ok(HistoryStep::Copied(self.take_collected_changes(self.next_scan_index)));
                     }
 
-                    self.writes_by_revision.push(change.key_writes.to_vec());
+                    self.writes_by_revision.push((self.revision_count, change.key_writes.to_vec()));
                     self.collected_values.extend_from_slice(&change.concatenated_values);
-                    self.next_revision = revision.plus(1);
+                    self.advance_to(revision.plus(1));
                 }
             }
 
-            if let ChangeLocation::Original(index) = location {
-                self.next_scan_index = index + 1;
+            match location {
+                ChangeLocation::Original(index) => self.next_scan_index = index + 1,
+                ChangeLocation::Copy { end_revision, .. } => {
+                    self.advance_to(end_revision.max(self.next_revision))
+                }
             }
         }
         Ok(HistoryStep::Paused(None))
+    }
+
+    /// Extends the next copy up to, but not including, `revision`.
+    fn advance_to(&mut self, revision: Revision) {
+        self.revision_count += revision.0 - self.next_revision.0;
+        self.next_revision = revision;
     }
 
     fn take_collected_changes(&mut self, relocated_before_index: Index) -> RelocateChanges {
@@ -108,10 +133,12 @@ impl HistoryScan {
             next_scan_index: self.next_scan_index,
             ..Self::default()
         };
-        let Self { writes_by_revision, collected_values, .. } = std::mem::replace(self, empty);
-        let prev_revision = Revision(self.next_revision.0 - 1 - writes_by_revision.len() as u64);
+        let Self { revision_count, writes_by_revision, collected_values, .. } =
+            std::mem::replace(self, empty);
+        let prev_revision = Revision(self.next_revision.0 - 1 - revision_count);
         RelocateChanges {
             prev_revision,
+            revision_count,
             writes_by_revision,
             relocated_before_index,
             concatenated_values: collected_values.into(),

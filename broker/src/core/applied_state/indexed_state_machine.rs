@@ -9,6 +9,7 @@ use sequor_state::{
     entry_effects::{EntryDataHeader, EntryEffect, EntryEffectIter},
     feature_level::{RequiredLevel, UnsupportedLevel},
     keys::kv::KvView,
+    ops::WindowStart,
     state_machine::StateMachine,
 };
 use sequor_wal::{Entry, EntryId, Index, Log, PrefetchTask, ReadBlockingPolicy, ReadError};
@@ -16,9 +17,9 @@ use sequor_wal::{Entry, EntryId, Index, Log, PrefetchTask, ReadBlockingPolicy, R
 use super::{
     change_index::{ChangeIndex, ChangeLocation},
     initial_state::CoreStartupState,
-    record_times::RecordTimes,
-    sparse_index::{BYTES_PER_MARK, ByteCounter, LogIndexes, MS_PER_MARK, SparseIndex},
+    sparse_index::{BYTES_PER_MARK, LogIndexes, MS_PER_MARK, SparseIndex},
     state_pins::{ReaderPins, StatePins},
+    time_index::TimeIndex,
     value_reader::LogValueReader,
 };
 use crate::core::{HaltReason, replica::Replica, work_budget::WorkBudget};
@@ -50,6 +51,8 @@ pub(in crate::core) struct AppliedState {
     pins_at_last_log_trim: Option<StatePins>,
     /// An estimate of the bytes that the entries since startup have added to a checkpoint. It ignores what they freed.
     checkpoint_growth_bytes: u64,
+    /// The bytes that relocations have written in the entries since startup.
+    relocated_bytes: u64,
     /// The highest feature level that this broker supports.
     supported_feature_level: u16,
 }
@@ -59,7 +62,7 @@ impl AppliedState {
     pub(in crate::core) fn new(start: CoreStartupState, first: Index, known_level: u16) -> Self {
         let applied_index = start.last_index();
         let CoreStartupState { state: machine, mut indexes, .. } = start;
-        indexes.trim_before(first);
+        indexes.trim_before(first, &machine);
 
         Self {
             machine,
@@ -68,6 +71,7 @@ impl AppliedState {
             recent_state_hashes: Vec::new(),
             pins_at_last_log_trim: None,
             checkpoint_growth_bytes: 0,
+            relocated_bytes: 0,
             supported_feature_level: known_level,
         }
     }
@@ -90,8 +94,8 @@ impl AppliedState {
         &self.indexes.revision_index
     }
 
-    pub(in crate::core) fn relocated_bytes(&self) -> &ByteCounter {
-        &self.indexes.relocated_bytes
+    pub(in crate::core) fn relocated_bytes(&self) -> u64 {
+        self.relocated_bytes
     }
 
     pub(super) fn change_index(&self) -> &ChangeIndex {
@@ -102,8 +106,8 @@ impl AppliedState {
         self.checkpoint_growth_bytes
     }
 
-    pub(super) fn record_times(&self) -> &RecordTimes {
-        &self.indexes.record_times
+    pub(in crate::core) fn times(&self) -> &TimeIndex {
+        &self.indexes.times
     }
 
     pub(in crate::core) fn recent_state_hashes(&self) -> &[StateHash] {
@@ -149,7 +153,7 @@ impl AppliedState {
     /// Records that the log now starts at index `first`. `by` is the checkpoint that allowed the deletion.
     pub(in crate::core) fn on_log_trimmed(&mut self, first: Index, by: StatePins) {
         self.pins_at_last_log_trim = Some(by);
-        self.indexes.trim_before(first);
+        self.indexes.trim_before(first, &self.machine);
     }
 
     /// Applies the next committed entry, and calls `on_effect` for each effect. `keys` is the key-value view after the
@@ -224,8 +228,8 @@ impl AppliedState {
         let topics = self.machine.topics().len();
         let mut relocated_bytes = 0;
         let mut change_bytes = 0;
+        let mut progress_bytes = 0;
         let mut growth_bytes = bytes / LOG_BYTES_PER_INDEX_BYTE;
-        let mut changes_records = false;
         for effect in effects {
             let effect = effect.map_err(undecodable)?;
             let applied = match &keys {
@@ -236,16 +240,13 @@ impl AppliedState {
             on_effect(&effect, &self.machine);
 
             match &effect {
-                EntryEffect::ChangeTopic(_)
-                | EntryEffect::TrimTopic(_)
-                | EntryEffect::SplitExtent(_)
-                | EntryEffect::StageBatch(_) => {
-                    changes_records = true;
+                EntryEffect::AdvanceWindow(advance) => {
+                    self.indexes.min_record_index = self.indexes.min_record_index.max(advance.op.start.index);
                 }
                 EntryEffect::Placement(placed) => self.indexes.placements.record_placement(
                     self.machine.end_offset(),
                     placed.op.run().first_entry_index,
-                    self.machine.first_offset(),
+                    self.machine.window_start().offset,
                 ),
                 EntryEffect::RelocateValues(_)
                 | EntryEffect::RelocateRecords(_)
@@ -265,6 +266,7 @@ impl AppliedState {
             if let Some(change) = effect.key_changes() {
                 let bytes = change.encoded_bytes();
                 change_bytes += bytes;
+                progress_bytes += if change.is_progress_only() { bytes } else { 0 };
                 growth_bytes +=
                     bytes - change.concatenated_values.len() + change.key_writes.len() * ITEM_BYTES;
             }
@@ -272,15 +274,13 @@ impl AppliedState {
 
         growth_bytes += self.machine.topics().len().saturating_sub(topics) * TOPIC_BYTES;
         self.checkpoint_growth_bytes += growth_bytes as u64;
-        self.indexes.changes.record_new_change_bytes(index, change_bytes);
-        self.indexes.relocated_bytes.record(index, relocated_bytes);
+        self.indexes.changes.record_new_change_bytes(index, change_bytes, progress_bytes);
+        self.relocated_bytes += relocated_bytes as u64;
         self.indexes.placements.count_entry(bytes);
         if let Some(keys) = keys {
             self.machine.set_kv_view(keys);
         }
-        if changes_records || self.machine.end_offset() > end {
-            self.indexes.record_times.record_entry(log_time_ms, index, end);
-        }
+        self.indexes.times.record_entry(&self.machine, end);
         if self.machine.end_offset() > end {
             self.indexes.offset_index.record_entry(end.0, index, bytes);
         } else {
@@ -346,16 +346,21 @@ impl<'a> AppliedView<'a> {
 
     /// Returns where to look for the change of a revision, which no entry before `scan_index` made.
     pub(in crate::core) fn locate_change(self, revision: Revision, scan_index: Index) -> ChangeLocation {
-        if let Some(index) = self.state.change_index().newest_relocation_index(revision) {
-            return ChangeLocation::Copy(index);
+        if let Some(copy) = self.state.change_index().newest_copy(revision) {
+            return copy;
         }
         let marked = self.state.revision_index().index_lower_bound(revision.0);
         ChangeLocation::Original(marked.max(scan_index).max(self.log().first_index()))
     }
 
-    /// Returns the offset of the first mark at or after the entry `index`, or else the end offset.
-    pub(super) fn first_indexed_offset_from(self, index: Index) -> Offset {
-        self.state.offset_index().next_marked_number(index).map_or(self.machine().end_offset(), Offset)
+    /// Returns the start of a window that needs no entry before `index`.
+    pub(super) fn window_start_at(self, index: Index) -> WindowStart {
+        let marked =
+            self.state.offset_index().next_marked_number(index).map_or(self.machine().end_offset(), Offset);
+        WindowStart {
+            index,
+            offset: marked.max(self.state.indexes.placements.end_offset_staged_before(index)),
+        }
     }
 
     /// Returns whether entries that the state at `index` needs may have been deleted.

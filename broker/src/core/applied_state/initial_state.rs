@@ -2,7 +2,7 @@
 //!
 //! Before a cluster's first entry, a core starts from the cluster's initial state. Later it starts from a checkpoint
 //! that `BrokerCore::checkpoint` created. A checkpoint has the sections of the state machine
-//! (`sequor_state::checkpoint`) and four more:
+//! (`sequor_state::checkpoint`) and these:
 //!
 //! ```text
 //! section          content (postcard)
@@ -10,6 +10,7 @@
 //! 11 log           Index: this broker's log starts at or before this entry, unless it has lost files
 //! 14 history       the index of relocated key changes, and a lower bound on the entries with records
 //! 17 placements    the sparse index of the staged batches that commits refer to
+//! 30 needed log    what a snapshot or a backup must include, so that serving one decodes no state
 //! ```
 //!
 //! A checkpoint also holds the log's table of old segments, so that startup need not read them. `load_newest` in
@@ -19,10 +20,11 @@ use sequor_protocol::ClusterId;
 use sequor_state::{
     checkpoint::StateDecodeError,
     cluster::initial_state::InitialClusterConfig,
-    sections::{Section, SectionReader},
+    sections::{Section, SectionError, SectionReader},
     state_machine::StateMachine,
 };
 use sequor_wal::{Checkpoint, CheckpointError, Disk, EntryId, Index, IoPriority, Log, SegmentTable};
+use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
 use super::{sparse_index::LogIndexes, state_pins::StatePins};
@@ -32,6 +34,38 @@ const LOG_START_SECTION: Section = Section::new(11, &[]);
 const HISTORY_SECTION: Section = Section::new(14, &[]);
 const PLACEMENTS_SECTION: Section = Section::new(17, &[]);
 pub(super) const TERMS_SECTION: Section = Section::new(18, &[]);
+const NEEDED_LOG_SECTION: Section = Section::new(30, &[]);
+
+/// The part of the log that a snapshot or a backup includes with a checkpoint.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub(super) struct NeededLog {
+    /// The first entry that the state needs.
+    pub(super) first_index: Index,
+}
+
+impl NeededLog {
+    fn new(pins: &StatePins) -> Self {
+        Self { first_index: pins.first_needed_index() }
+    }
+
+    /// Reads the section of a checkpoint. Decodes the state only for an initial checkpoint, which lacks the section,
+    /// or if a repair has since moved the start of the log.
+    pub(super) fn from_checkpoint(checkpoint: &Checkpoint) -> Result<Self, StateDecodeError> {
+        let before_log =
+            SegmentTable::from_checkpoint(checkpoint).map_or(0, |table| table.prev_entry().index);
+        let stored: Option<Self> = section_reader(checkpoint)?.take_optional(NEEDED_LOG_SECTION)?;
+        if let Some(stored) = stored.filter(|stored| stored.first_index > before_log) {
+            return Ok(stored);
+        }
+        let start = CoreStartupState::borrow_from_checkpoint(checkpoint)?;
+        Ok(Self::new(&start.compute_log_pins()))
+    }
+}
+
+fn section_reader(checkpoint: &Checkpoint) -> Result<SectionReader, SectionError> {
+    let sections = checkpoint.sections.iter().filter(|section| section.id != SegmentTable::SECTION);
+    SectionReader::new(sections.map(|section| (section.id, section.content())))
+}
 
 /// A state machine with its log position and indexes, from which a core can start.
 #[derive(Clone, Debug)]
@@ -82,8 +116,16 @@ impl CoreStartupState {
     /// Returns a [`StateDecodeError`] if a section is missing, unknown, malformed or from a newer version, or if the
     /// state does not match its hash.
     pub fn from_checkpoint(checkpoint: &Checkpoint) -> Result<Self, StateDecodeError> {
-        let sections = checkpoint.sections.iter().filter(|section| section.id != SegmentTable::SECTION);
-        let mut reader = SectionReader::new(sections.map(|section| (section.id, section.content())))?;
+        Self::from_sections(checkpoint, section_reader(checkpoint)?)
+    }
+
+    /// Like [`Self::from_checkpoint`], but the state refers to the checkpoint's keys and producers instead of copying
+    /// them. It serves to verify the checkpoint, and not to start a core.
+    pub(super) fn borrow_from_checkpoint(checkpoint: &Checkpoint) -> Result<Self, StateDecodeError> {
+        Self::from_sections(checkpoint, section_reader(checkpoint)?.borrowing_blocks())
+    }
+
+    fn from_sections(checkpoint: &Checkpoint, mut reader: SectionReader) -> Result<Self, StateDecodeError> {
         let state = StateMachine::take_sections(&mut reader)?;
         let mut indexes: LogIndexes = match checkpoint.index {
             0 => reader.take_optional(SPARSE_INDEXES_SECTION)?.unwrap_or_default(),
@@ -97,11 +139,12 @@ impl CoreStartupState {
             _ => reader.take(TERMS_SECTION)?,
         };
         let log_start_upper_bound = reader.take_optional(LOG_START_SECTION)?.unwrap_or(Index::MAX);
+        reader.take_optional::<NeededLog>(NEEDED_LOG_SECTION)?;
         reader.finish()?;
 
         let segment_table = SegmentTable::from_checkpoint(checkpoint);
         // The state needs nothing from before the log of the broker that wrote it, even if it has no mark that says so.
-        indexes.trim_before(segment_table.as_ref().map_or(0, |table| table.prev_entry().index + 1));
+        indexes.trim_before(segment_table.as_ref().map_or(0, |table| table.prev_entry().index + 1), &state);
         Ok(Self { last_entry: checkpoint.last_entry(), state, indexes, segment_table, log_start_upper_bound })
     }
 
@@ -112,8 +155,7 @@ impl CoreStartupState {
     }
 
     /// Writes the state as a checkpoint, and verifies it by reading it back as startup would. Returns the state's log
-    /// requirements and the checkpoint's size in bytes. Blocks on disk I/O. Reading it back briefly uses about twice
-    /// that size in memory.
+    /// requirements and the checkpoint's size in bytes. Blocks on disk I/O.
     ///
     /// # Errors
     ///
@@ -133,7 +175,7 @@ impl CoreStartupState {
         drop(checkpoint);
         let verify = || -> Result<Self, SaveCheckpointError> {
             let written = Checkpoint::load(disk, self.last_index())?.ok_or(SaveCheckpointError::Missing)?;
-            Ok(Self::from_checkpoint(&written)?)
+            Ok(Self::borrow_from_checkpoint(&written)?)
         };
 
         // An unverified file would displace a good checkpoint when the older ones are pruned.
@@ -159,6 +201,7 @@ impl CoreStartupState {
             LOG_START_SECTION.encode(level, &log_start),
             PLACEMENTS_SECTION.encode(level, &self.indexes.placements),
             TERMS_SECTION.encode(level, &self.indexes.terms),
+            NEEDED_LOG_SECTION.encode(level, &NeededLog::new(requirements)),
         ]);
         sections.extend(self.segment_table.as_ref().map(SegmentTable::to_section));
         let EntryId { index, term, chained_crc } = self.last_entry;

@@ -3,10 +3,10 @@
 //!
 //! | holder | pin | released by |
 //! |---|---|---|
-//! | records | the first readable record, or an older batch that a later commit has placed | a trim |
+//! | the window | its first entry, or an older batch that a commit in it has placed | the leader (`reclaim_plan.rs`) |
 //! | key history | the oldest change or old value that clients can read | a compaction or a relocation |
 //! | values | the oldest current value of a key | a write to the key, or a relocation |
-//! | topics | the oldest record that a topic keeps | a trim of the topic, or a relocation |
+//! | topics | the oldest record that a topic keeps | its retention, a trim, or a relocation |
 //! | transactions | the oldest staged batch of an open transaction | its commit or abort, or a relocation |
 //! | checkpoints | the lowest of these pins in the *older* of two checkpoints | newer checkpoints |
 //! | a snapshot or backup | the next entry that it copies | its progress, lease or size limit (`transfer_holds.rs`) |
@@ -15,41 +15,37 @@
 //! the checkpoints covers them.
 //!
 //! ```text
-//!   trim ──► checkpoint ──► relocation, if live data pins the trimmed part ──► two checkpoints ──► deletion
+//!   checkpoint ──► the window advances ──► relocation of the live data before it ──► two checkpoints ──► deletion
 //! ```
 //!
-//! Only trims and relocations are replicated (`retention.rs`). Each broker writes checkpoints and deletes segments on
-//! its own. The next step always follows from the pins, so it survives a restart and a leader change.
+//! Only the window and relocations are replicated (`retention.rs`). Each broker writes checkpoints and deletes segments
+//! on its own. The next step always follows from the pins, so it survives a restart and a leader change.
 
 use std::collections::VecDeque;
 
-use sequor_injected_bugs::inject_bug;
-use sequor_protocol::{LogPin, LogPinHolder, Offset};
-use sequor_state::staging::table::{Run, RunId};
+use sequor_protocol::{LogPin, LogPinHolder};
 use sequor_wal::{Index, Log};
 
 use super::{
     erasure::HOUR_MS,
     indexed_state_machine::AppliedView,
-    retention::size_retention_start_index,
-    state_pins::{ReaderPins, StatePins},
+    retention::are_writes_rejected,
+    state_pins::StatePins,
     transfer_holds::{TransferHolds, TransferId},
 };
-use crate::core::RetentionPolicy;
+use crate::core::WindowLimits;
 
 /// Number of checkpoints that are kept usable for startup.
 pub const CHECKPOINTS_KEPT: usize = 2;
 /// While the disk has space, expired records of topics cause at most one checkpoint in this many milliseconds.
 const EXPIRY_DELAY_MS: u64 = 60_000;
-/// Staged batches are relocated when the log after them exceeds one segment plus this many times their size.
-const STAGED_SPAN_FACTOR: u64 = 3;
-/// The log after them must also exceed this fraction of the log, which therefore has at most about this many copies.
-const STAGED_SPAN_DIVISOR: u64 = 8;
+/// While space is short, the broker looks for garbage this many times as often.
+const SHORT_SPACE_SPEEDUP: u64 = 60;
 
 /// The pins on one broker's log.
 #[derive(Debug)]
 pub(in crate::core) struct LogPins {
-    policy: RetentionPolicy,
+    pub(super) window: WindowLimits,
     /// The pins of the latest durable checkpoints, oldest first.
     checkpoint_pins: VecDeque<StatePins>,
     /// The log time at which the newest checkpoint was recorded, in milliseconds.
@@ -59,9 +55,9 @@ pub(in crate::core) struct LogPins {
 
 impl LogPins {
     /// Starts with the checkpoint that the broker has loaded.
-    pub(in crate::core) fn new(policy: RetentionPolicy, checkpoint: StatePins, log_time_ms: u64) -> Self {
+    pub(in crate::core) fn new(window: WindowLimits, checkpoint: StatePins, log_time_ms: u64) -> Self {
         Self {
-            policy,
+            window,
             checkpoint_pins: [checkpoint].into(),
             last_checkpoint_time_ms: log_time_ms,
             holds: TransferHolds::default(),
@@ -116,28 +112,30 @@ impl LogPins {
     /// Returns who keeps how many bytes of segments.
     pub(super) fn pins_by_holder(&self, applied: AppliedView<'_>) -> Vec<LogPin> {
         let log = applied.log();
-        let trimmed = deletable_bytes_before(log, applied.state.reader_pins().first_record_index);
+        let before_window = deletable_bytes_before(log, applied.state.reader_pins().window_index);
         let pin = |holder, index, end: u64| LogPin {
             holder,
             bytes: end.saturating_sub(deletable_bytes_before(log, index)),
         };
 
         let mut pins =
-            vec![LogPin { holder: LogPinHolder::Records, bytes: log.total_segment_bytes() - trimmed }];
-        let mut needed_by_state = trimmed;
+            vec![LogPin { holder: LogPinHolder::Window, bytes: log.total_segment_bytes() - before_window }];
+        let mut needed_by_state = before_window;
         if let Some(newest) = self.newest_checkpoint() {
-            if newest.first_needed_index() < newest.reader_pins.first_record_index {
+            if newest.first_needed_index() < newest.reader_pins.window_index {
                 needed_by_state =
                     needed_by_state.min(deletable_bytes_before(log, newest.first_needed_index()));
             }
-            pins.extend(newest.largest_pin_holders().map(|(holder, index)| pin(holder, index, trimmed)));
+            pins.extend(
+                newest.largest_pin_holders().map(|(holder, index)| pin(holder, index, before_window)),
+            );
         }
 
         pins.push(pin(LogPinHolder::Checkpoints, self.lowest_checkpoint_pin(), needed_by_state));
         pins.extend(self.holds.first_pinned_indexes(log, self.lowest_checkpoint_pin()).map(
             |(transfer, index)| match transfer {
-                TransferId::Snapshot(broker) => pin(LogPinHolder::Snapshot(broker), index, trimmed),
-                TransferId::Backup(_) => pin(LogPinHolder::Backup, index, trimmed),
+                TransferId::Snapshot(broker) => pin(LogPinHolder::Snapshot(broker), index, before_window),
+                TransferId::Backup(_) => pin(LogPinHolder::Backup, index, before_window),
             },
         ));
         pins.retain(|pin| pin.bytes > 0);
@@ -153,115 +151,31 @@ impl LogPins {
 
         let has_moved = |from, to| deletable_bytes_before(log, from) < deletable_bytes_before(log, to);
         let readers = applied.state.reader_pins();
-        let reclaimable = self.reclaimable_end_index(readers, applied);
+        let limit = self.window.reclaim_limit(applied);
         has_moved(self.lowest_checkpoint_pin(), newest.first_needed_index())
             || has_moved(newest.reader_pins.first_index(), readers.first_index())
-            || has_moved(self.reclaimable_end_index(newest.reader_pins, applied), reclaimable)
-            || self.is_checkpoint_outdated(newest, applied)
-                && has_moved(newest.first_needed_index(), reclaimable)
+            || has_moved(newest.applied_index + 1, limit)
+            || self.is_checkpoint_outdated(newest, applied) && has_moved(newest.first_needed_index(), limit)
     }
 
     /// Returns whether the state may need less than the checkpoint `newest`. Only another checkpoint shows that old
     /// values were replaced, or which segments the expired records of a topic were in.
     fn is_checkpoint_outdated(&self, newest: &StatePins, applied: AppliedView<'_>) -> bool {
         let state = applied.machine();
+        let speedup = if applied.replica.is_space_short() { SHORT_SPACE_SPEEDUP } else { 1 };
         let age_ms = state.log_time_ms().saturating_sub(self.last_checkpoint_time_ms);
         let is_full = applied.replica.local_or_quorum_shortage().is_some();
+        let has_garbage = newest.last_removal < state.topics().removals().upper_bound().id
+            || newest.applied_index < state.last_abort_index()
+            || newest.oldest_revision < state.kv().oldest_revision() && are_writes_rejected(applied);
         newest.applied_index < state.last_reclaim_index()
-            || newest.applied_index < state.last_record_expiry_index()
-                && (is_full || age_ms >= EXPIRY_DELAY_MS)
-            || newest.oldest_revision < state.kv().oldest_revision() && is_full
-            || age_ms >= HOUR_MS
-    }
-
-    /// Returns the index before which the leader should relocate all live data, if that is worthwhile.
-    ///
-    /// A relocation must free more than twice what it writes, which bounds both the write amplification and the trimmed
-    /// segments that stay. On a full disk, 1.25 times is enough.
-    pub(super) fn relocation_end_index(&self, applied: AppliedView<'_>) -> Option<Index> {
-        let log = applied.log();
-        let newest = self.newest_checkpoint()?;
-        let cost_percent = if applied.replica.local_or_quorum_shortage().is_some() { 125 } else { 200 };
-        let first_needed = newest.first_needed_index();
-        let end = self.reclaimable_end_index(newest.reader_pins, applied);
-        let mut live = newest.live_bytes_by_index.iter().peekable();
-        let mut gain = 0;
-        let mut best_gain = 0;
-        let mut best = None;
-        let segments = log.closed_segment_ends_and_sizes().take_while(|(boundary, _)| *boundary <= end);
-
-        for (boundary, file_bytes) in segments.filter(|(boundary, _)| *boundary > first_needed) {
-            gain += i128::from(file_bytes);
-            while let Some((_, bytes)) = live.next_if(|(index, _)| **index < boundary) {
-                gain -= i128::from(*bytes) * cost_percent / 100;
-            }
-            if gain > best_gain {
-                best_gain = gain;
-                best = Some(boundary);
-            }
-        }
-
-        // The segments of the followers start at other entries, so they may gain from the rest of the last one.
-        best.map(|boundary| {
-            if deletable_bytes_before(log, boundary) == deletable_bytes_before(log, end) {
-                end
-            } else {
-                boundary
-            }
-        })
-    }
-
-    /// Returns whether live data keeps the trimmed entries before `end_index`, and is too large to be relocated.
-    pub(super) fn is_reclaim_blocked(&self, applied: AppliedView<'_>, end_index: Index) -> bool {
-        let is_pinned = |newest: &StatePins| {
-            (newest.first_needed_index() + 1..=newest.reader_pins.first_record_index).contains(&end_index)
-                && newest.applied_index >= applied.machine().last_reclaim_index()
-        };
-        self.newest_checkpoint().is_some_and(is_pinned)
-            && self.relocation_end_index(applied).is_none_or(|target| target < end_index)
+            || has_garbage && (is_full || age_ms >= EXPIRY_DELAY_MS / speedup)
+            || age_ms >= HOUR_MS / speedup
     }
 
     fn lowest_checkpoint_pin(&self) -> Index {
         self.oldest_checkpoint().map_or(0, StatePins::first_needed_index)
     }
-
-    /// Returns the index before which the log could be deleted after a relocation.
-    ///
-    /// Key history expires by itself. It is relocated only if it keeps trimmed records, or if the log is too large.
-    fn reclaimable_end_index(&self, readers: ReaderPins, applied: AppliedView<'_>) -> Index {
-        let first_index = applied.log().first_index();
-        let relocates_history = || {
-            applied.machine().first_offset() > Offset(0)
-                && applied.state.record_times().last_record_change_index() >= first_index
-                || applied.replica.local_or_quorum_shortage().is_some()
-                || self.policy.keep_bytes.and_then(|bytes| size_retention_start_index(applied, bytes))
-                    > Some(first_index)
-        };
-
-        if readers.first_change_index < readers.first_record_index && !relocates_history() {
-            readers.first_change_index
-        } else {
-            readers.first_record_index
-        }
-    }
-}
-
-/// Returns the index before which the leader should relocate the batches of open transactions, if they are too old.
-///
-/// After its commit, a transaction keeps the log from its first batch for a whole retention window. So this does not
-/// wait for a trim. It bounds that excess, and rewrites at most a third of the log's bytes.
-pub(super) fn staged_relocation_end_index(applied: AppliedView<'_>) -> Option<Index> {
-    inject_bug!(StagedBatchesNotRetained, return None);
-    let log = applied.log();
-    let runs = || applied.machine().staging().runs_from(RunId::default()).map(|(_, run)| run);
-    let oldest = runs().map(|run| run.first_entry_index).min()?;
-    let staged_bytes: u64 = runs().map(Run::stored_bytes).sum();
-    let span_bytes = log.estimate_bytes_between(oldest, log.durable_index())?;
-    let log_bytes: u64 = log.segment_size_lower_bounds().map(|(_, bytes)| bytes).sum();
-    let is_due = span_bytes > log.settings().segment_bytes + STAGED_SPAN_FACTOR * staged_bytes
-        && span_bytes > log_bytes / STAGED_SPAN_DIVISOR
-        && applied.replica.local_or_quorum_shortage().is_none();
-    log.segment_first_indexes().next_back().filter(|active| is_due && oldest < *active)
 }
 
 /// Returns the size of the segments that could be deleted if no entry before `index` were needed.

@@ -1,7 +1,7 @@
 //! A sparse index from offsets to the oldest staged batches that the commits after them refer to.
 //!
 //! The records of a staged transaction are in entries before their commit. The log must keep those entries until the
-//! commit is trimmed.
+//! commit has left the window.
 
 use sequor_protocol::Offset;
 use sequor_wal::Index;
@@ -27,7 +27,7 @@ pub(in crate::core) struct PlacementIndex {
 
 impl PlacementIndex {
     /// Records a placement whose records end at `end_offset`, and start in the entry `first_index`. `first_offset` is
-    /// the first offset of the log.
+    /// the first offset of the window.
     pub(super) fn record_placement(&mut self, end_offset: Offset, first_index: Index, first_offset: Offset) {
         let older = self.marks.partition_point(|mark| mark.first_index < first_index);
         let replaces_marks = older < self.marks.len();
@@ -59,6 +59,12 @@ impl PlacementIndex {
         self.marks
             .get(self.marks.partition_point(|mark| mark.end_offset <= offset))
             .map(|mark| mark.first_index)
+    }
+
+    /// Returns an offset from which no record was staged before the entry `index`.
+    pub(super) fn end_offset_staged_before(&self, index: Index) -> Offset {
+        let earlier = &self.marks[..self.marks.partition_point(|mark| mark.first_index < index)];
+        earlier.last().map(|mark| mark.end_offset).unwrap_or_default()
     }
 
     /// Discards the marks before `index`, the new start of the log.

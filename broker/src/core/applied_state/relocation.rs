@@ -1,30 +1,29 @@
 //! A relocation: the leader copies what the state still needs from the oldest segments to the end of the log, in
-//! slices. `log_pins.rs` decides when. It has four phases:
+//! slices. `reclaim_plan.rs` decides when. It first advances the window, and then has four phases:
 //!
 //! 1. the changes after the oldest readable revision, with their values (`history_relocation.rs`);
 //! 2. the values that the keys had at that revision;
-//! 3. the records that topics keep;
+//! 3. the records that topics keep (`extent_relocation.rs`);
 //! 4. the batches of open transactions.
 //!
 //! A last entry then tells all brokers that new checkpoints will free the segments.
 
-use std::sync::Arc;
-
 use bytes::{Bytes, BytesMut};
 use sequor_injected_bugs::inject_bug;
-use sequor_protocol::Offset;
 use sequor_state::{
     keys::kv::version_encoding::ValueReader as _,
-    ops::{Operation, RelocateRecords, RelocateStaged, RelocateValues, RelocatedKey},
+    ops::{AdvanceWindow, Operation, RelocateStaged, RelocateValues, RelocatedKey},
     staging::table::RunId,
     state_machine::StateMachine,
 };
-use sequor_wal::{Index, PrefetchTask, ReadError};
+use sequor_wal::{PrefetchTask, ReadError};
 
 use super::{
     chain_reader::ChainReader,
+    extent_relocation::ExtentScan,
     history_relocation::{HistoryScan, HistoryStep},
     indexed_state_machine::AppliedView,
+    reclaim_plan::ReclaimStep,
 };
 use crate::core::{HaltReason, reads::DiskReadRetries};
 
@@ -34,17 +33,17 @@ pub(super) const ITEMS_PER_SLICE: usize = 1024;
 /// A relocation in progress.
 #[derive(Debug)]
 pub(super) struct Relocation {
-    /// Everything that is stored before this index is relocated.
-    end_index: Index,
+    step: ReclaimStep,
     cursor: Cursor,
 }
 
 /// The first item that has not been scanned yet.
 #[derive(Debug)]
 enum Cursor {
+    Window { has_live_data: bool },
     Change(HistoryScan),
     Key(Bytes, DiskReadRetries),
-    Extent(Arc<str>, Offset, ChainReader),
+    Extent(ExtentScan),
     Run(RunId, ChainReader),
     LastEntry,
     Done,
@@ -54,13 +53,8 @@ enum Cursor {
 pub(super) type Slice = (Vec<Operation>, Vec<PrefetchTask>);
 
 impl Relocation {
-    pub(super) fn new(end_index: Index) -> Self {
-        Self { end_index, cursor: Cursor::Change(HistoryScan::default()) }
-    }
-
-    /// Creates a relocation that has only the last phase.
-    pub(super) fn of_staged_batches(end_index: Index) -> Self {
-        Self { end_index, cursor: Cursor::Run(RunId::default(), ChainReader::default()) }
+    pub(super) fn new(step: ReclaimStep, has_live_data: bool) -> Self {
+        Self { step, cursor: Cursor::Window { has_live_data } }
     }
 
     pub(super) fn is_done(&self) -> bool {
@@ -76,10 +70,18 @@ impl Relocation {
         bytes_max: usize,
     ) -> Result<Slice, HaltReason> {
         Ok(match std::mem::replace(&mut self.cursor, Cursor::LastEntry) {
+            Cursor::Window { has_live_data } => {
+                self.cursor =
+                    if has_live_data { Cursor::Change(HistoryScan::default()) } else { Cursor::Done };
+                let start = applied.window_start_at(self.step.end_index);
+                (vec![Operation::AdvanceWindow(AdvanceWindow { start })], Vec::new())
+            }
             Cursor::Change(scan) => self.next_changes_slice(applied, head, scan, bytes_max)?,
             Cursor::Key(from, retries) => self.next_values_slice(applied, head, from, retries, bytes_max)?,
-            Cursor::Extent(name, from, reader) => {
-                self.next_records_slice(applied, head, (&name, from), reader, bytes_max)?
+            Cursor::Extent(mut scan) => {
+                let slice = scan.next_slice(applied, head, self.step, bytes_max)?;
+                self.cursor = if scan.is_done() { first_run_cursor(head) } else { Cursor::Extent(scan) };
+                slice
             }
             Cursor::Run(from, reader) => self.next_staged_slice(applied, head, from, reader, bytes_max)?,
             Cursor::LastEntry | Cursor::Done => {
@@ -96,7 +98,8 @@ impl Relocation {
         mut scan: HistoryScan,
         bytes_max: usize,
     ) -> Result<Slice, HaltReason> {
-        let step = scan.collect_changes(applied, head.kv().oldest_revision(), self.end_index, bytes_max)?;
+        let step =
+            scan.collect_changes(applied, head.kv().oldest_revision(), self.step.end_index, bytes_max)?;
         self.cursor = match step {
             HistoryStep::Finished(_) => Cursor::Key(Bytes::new(), DiskReadRetries::default()),
             HistoryStep::Paused(_) | HistoryStep::Copied(_) => Cursor::Change(scan),
@@ -128,7 +131,8 @@ impl Relocation {
                 break;
             }
             let Some(version) = version else { continue };
-            let Some(location) = version.value_location().filter(|it| it.entry_index < self.end_index) else {
+            let Some(location) = version.value_location().filter(|it| it.entry_index < self.step.end_index)
+            else {
                 continue;
             };
 
@@ -157,8 +161,7 @@ impl Relocation {
 
         self.cursor = match next {
             Some(next) => Cursor::Key(next, DiskReadRetries::default()),
-            None if head.topics().is_empty() => first_run_cursor(head),
-            None => Cursor::Extent(Arc::default(), Offset(0), ChainReader::default()),
+            None => Cursor::Extent(ExtentScan::default()),
         };
 
         let relocate = RelocateValues {
@@ -173,65 +176,6 @@ impl Relocation {
         ))
     }
 
-    fn next_records_slice(
-        &mut self,
-        applied: AppliedView<'_>,
-        head: &StateMachine,
-        (from_name, from): (&str, Offset),
-        mut reader: ChainReader,
-        bytes_max: usize,
-    ) -> Result<Slice, ReadError> {
-        let mut operations = Vec::new();
-        let mut bytes = 0;
-        let mut scanned = 0;
-        for (topic_name, topic) in head.topics().iter_from(from_name) {
-            let from = if **topic_name == *from_name { from } else { Offset(0) };
-            scanned += 1;
-            if scanned > ITEMS_PER_SLICE {
-                self.cursor = Cursor::Extent(Arc::clone(topic_name), from, reader);
-                return Ok((operations, Vec::new()));
-            }
-
-            for extent in topic.extents_from(from) {
-                scanned += 1;
-                let is_old = extent.first_entry_index < self.end_index;
-                let is_full = is_old && bytes > 0 && bytes + extent.stored_bytes() as usize > bytes_max;
-                let read = match (is_full || scanned > ITEMS_PER_SLICE, is_old) {
-                    (true, _) => Err(None),
-                    (false, true) => reader.read_extent(applied, topic, extent)?.map_err(Some),
-                    (false, false) => continue,
-                };
-
-                let batches = match read {
-                    Ok(batches) => batches
-                        .iter()
-                        .map(|it| it.encode_from_offset(topic.first_offset()))
-                        .collect::<Vec<_>>()
-                        .concat()
-                        .into(),
-                    Err(fetch) => {
-                        self.cursor =
-                            Cursor::Extent(Arc::clone(topic_name), extent.first_topic_offset, reader);
-                        return Ok((operations, Vec::from_iter(fetch)));
-                    }
-                };
-
-                let topic_name = topic_name.to_string();
-                let first_offset = extent.first_topic_offset.max(topic.first_offset());
-                let operation = Operation::RelocateRecords(RelocateRecords {
-                    topic_name,
-                    first_offset,
-                    batches,
-                    batches_byte_offset: 0,
-                });
-                bytes += operation.encoded_bytes_max();
-                operations.push(operation);
-            }
-        }
-        self.cursor = first_run_cursor(head);
-        Ok((operations, Vec::new()))
-    }
-
     fn next_staged_slice(
         &mut self,
         applied: AppliedView<'_>,
@@ -243,7 +187,7 @@ impl Relocation {
         let mut operations = Vec::new();
         let mut bytes = 0;
         for (scanned, (run_id, run)) in head.staging().runs_from(from).enumerate() {
-            let is_old = run.first_entry_index < self.end_index;
+            let is_old = run.first_entry_index < self.step.end_index;
             inject_bug!(StagedBatchesNotRetained, let is_old = false);
             let is_full = is_old && bytes > 0 && bytes + run.stored_bytes() as usize > bytes_max;
             let read = match (is_full || scanned == ITEMS_PER_SLICE, is_old) {

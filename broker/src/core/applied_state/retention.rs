@@ -1,15 +1,14 @@
-//! Retention: when a broker takes the steps that free disk space. `log_pins.rs` decides which steps are useful.
+//! When a broker takes the steps that free disk space. `log_pins.rs` and `reclaim_plan.rs` decide which are useful.
 //!
-//! Every broker requests checkpoints, and rolls its active segment by age. The leader also proposes three kinds of
-//! entries:
+//! Every broker requests checkpoints, and rolls its active segment by age. The leader also proposes two kinds of
+//! entries, neither of which removes a record:
 //!
-//! - trims, as the [`RetentionPolicy`] requires;
-//! - relocations (`relocation.rs`), which are a form of log compaction;
+//! - relocations (`relocation.rs`), which advance the window and copy the live data before it;
 //! - no-op entries in an idle log, because each checkpoint needs a new entry. The leader does not know which followers
 //!   wait for one, so it writes them with exponential backoff.
 
 use sequor_injected_bugs::inject_bug;
-use sequor_protocol::{KeyRange, Offset, RetainRequest, Revision, SegmentResourceKind, TrimRequest};
+use sequor_protocol::{KeyRange, RemovalId, RetainRequest, Revision, SegmentResourceKind};
 use sequor_state::{
     keys::kv::{KeyWrite, KvView},
     ops::{Commit, Operation, RelocateValues},
@@ -20,12 +19,13 @@ use sequor_wal::Index;
 use super::{
     erasure::segment_roll_deadline_ms,
     indexed_state_machine::AppliedView,
-    log_pins::{LogPins, staged_relocation_end_index},
+    log_pins::LogPins,
+    reclaim_plan::{next_step, reclaim_target},
     relocation::Relocation,
-    sparse_index::{BYTES_PER_MARK, MS_PER_MARK},
+    sparse_index::MS_PER_MARK,
 };
 use crate::core::{
-    HaltReason, RetentionPolicy,
+    HaltReason,
     reads::{DiskReadWaiter, ReadService},
     time::MonotonicTime,
 };
@@ -34,9 +34,6 @@ use crate::core::{
 const SLICE_INTERVAL_US: u64 = 10_000;
 /// Size of a slice in bytes. An unthrottled relocation writes slices of four times this size.
 const SLICE_BYTES: usize = 128 << 10;
-/// The leader checks the retention policy after this many microseconds, or after [`TRIM_CHECK_BYTES`] of log.
-const TRIM_CHECK_INTERVAL_US: u64 = 1_000_000;
-const TRIM_CHECK_BYTES: u64 = 4 << 20;
 /// The first interval between no-op entries, in milliseconds.
 const NO_OP_BACKOFF_MS_MIN: u64 = 100;
 
@@ -44,19 +41,19 @@ const NO_OP_BACKOFF_MS_MIN: u64 = 100;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct PlanInputs {
     last_reclaim_index: Index,
-    urgent_record_expiry_index: Option<Index>,
+    /// What has last made garbage, while clients wait for space.
+    urgent_garbage: Option<(RemovalId, Index, Revision)>,
+    is_space_short: bool,
     active_segment_first_index: Option<Index>,
-    oldest_revision: Revision,
     log_time_s: u64,
     is_disk_full: bool,
     has_spare_segment: bool,
     leader_term: Option<u64>,
 }
 
-/// Schedules the checkpoints, trims and relocations that free disk space.
+/// Schedules the checkpoints and relocations that free disk space.
 #[derive(Debug, Default)]
 pub(in crate::core) struct RetentionScheduler {
-    policy: RetentionPolicy,
     last_plan_inputs: Option<PlanInputs>,
     is_plan_outdated: bool,
     wants_checkpoint: bool,
@@ -69,15 +66,9 @@ pub(in crate::core) struct RetentionScheduler {
     /// The index of the last slice that this leader has proposed.
     last_relocation_entry_index: Index,
     next_relocation_slice_at: MonotonicTime,
-    next_trim_check_at: MonotonicTime,
-    trim_check_at_log_bytes: u64,
 }
 
 impl RetentionScheduler {
-    pub(in crate::core) fn new(policy: RetentionPolicy) -> Self {
-        Self { policy, ..Self::default() }
-    }
-
     /// Returns whether a new checkpoint is the next step.
     pub(super) fn wants_checkpoint(&self) -> bool {
         self.wants_checkpoint
@@ -105,12 +96,15 @@ impl RetentionScheduler {
         let state = applied.machine();
         let inputs = PlanInputs {
             last_reclaim_index: state.last_reclaim_index(),
-            urgent_record_expiry_index: applied
-                .replica
-                .local_or_quorum_shortage()
-                .map(|_| state.last_record_expiry_index()),
+            urgent_garbage: are_writes_rejected(applied).then(|| {
+                (
+                    state.topics().removals().upper_bound().id,
+                    state.last_abort_index(),
+                    state.kv().oldest_revision(),
+                )
+            }),
+            is_space_short: applied.replica.is_space_short(),
             active_segment_first_index: applied.log().segment_first_indexes().next_back(),
-            oldest_revision: state.kv().oldest_revision(),
             log_time_s: state.log_time_ms() / 1000,
             is_disk_full: applied.replica.local_or_quorum_shortage().is_some(),
             has_spare_segment: applied.replica.has_spare_segment(),
@@ -127,6 +121,8 @@ impl RetentionScheduler {
         if self.wants_checkpoint && (!wanted_checkpoint || is_new_term)
             || before.last_reclaim_index != inputs.last_reclaim_index
                 && (self.wants_checkpoint || state.is_reclaim_urgent())
+            || before.urgent_garbage != inputs.urgent_garbage
+            || before.is_space_short != inputs.is_space_short
         {
             self.no_op_backoff_start_ms = Some(state.log_time_ms());
         }
@@ -137,41 +133,28 @@ impl RetentionScheduler {
         }
 
         if inputs.leader_term.is_some() && self.relocation.is_none() {
-            let of_staged_batches = || {
-                let is_applied = applied.state.applied_index() >= self.last_relocation_entry_index;
-                is_applied.then(|| staged_relocation_end_index(applied))?.map(Relocation::of_staged_batches)
-            };
-            self.relocation =
-                self.next_relocation_end(pins, applied).map(Relocation::new).or_else(of_staged_batches);
+            self.relocation = self.next_relocation(pins, applied);
             inject_bug!(NoRelocation, self.relocation = None);
             self.throttled_until_log_bytes =
                 applied.log().counters().synced_block_bytes + applied.log().settings().segment_bytes;
         }
-        segment_roll_deadline_ms(applied, self.policy).is_some_and(|roll_ms| roll_ms <= state.log_time_ms())
+        segment_roll_deadline_ms(applied).is_some_and(|roll_ms| roll_ms <= state.log_time_ms())
     }
 
-    /// Returns the index before which the next relocation copies the live data. On a full disk, each relocation copies
-    /// only what fits into the preallocated segments, and the segments that it frees make room for the next one.
-    fn next_relocation_end(&self, pins: &LogPins, applied: AppliedView<'_>) -> Option<Index> {
+    /// Returns the next relocation, if one is worthwhile according to a checkpoint that includes the previous one.
+    fn next_relocation(&self, pins: &LogPins, applied: AppliedView<'_>) -> Option<Relocation> {
+        let state = applied.machine();
         let newest = pins
             .newest_checkpoint()
             .filter(|newest| newest.applied_index >= self.last_relocation_entry_index)?;
-        let target = pins.relocation_end_index(applied)?;
-        if applied.replica.local_or_quorum_shortage().is_none() {
-            return Some(target);
-        }
-        if self.wants_checkpoint {
+        // On a full disk, the previous step must first return its space.
+        let awaits_space = self.wants_checkpoint && applied.replica.local_or_quorum_shortage().is_some();
+        if awaits_space || state.trim_progress() < state.trim_target() {
             return None;
         }
-
-        let bytes_max = applied.replica.relocation_budget_bytes();
-        let mut bytes = 0;
-        let first_excess = newest.live_bytes_by_index.range(..target).find(|(_, live)| {
-            bytes += **live;
-            bytes > bytes_max
-        });
-        Some(first_excess.map_or(target, |(index, _)| *index))
-            .filter(|end| *end > newest.first_needed_index())
+        let target = reclaim_target(applied, newest, pins.window.reclaim_limit(applied))?;
+        let step = next_step(applied, newest, target)?;
+        Some(Relocation::new(step, newest.has_live_data_before(step.end_index)))
     }
 
     /// Ends the relocation, because a slice may be lost. A later one copies what is left.
@@ -194,9 +177,6 @@ impl RetentionScheduler {
         head: &StateMachine,
         reads: &mut ReadService,
     ) -> Result<Vec<Operation>, HaltReason> {
-        if let Some(trim) = self.due_trim(now, applied, head) {
-            return Ok(vec![Operation::Trim(trim)]);
-        }
         if applied.replica.local_or_quorum_shortage() == Some(SegmentResourceKind::Checkpoint)
             && let Some(operations) = final_compaction_operations(head.kv())
         {
@@ -222,8 +202,7 @@ impl RetentionScheduler {
         let needs_log_time = !state.sessions().is_empty()
             || state.topics().next_retention_expiry_ms().is_some()
             || state.staging().next_deadline_ms().is_some()
-            || state.first_offset() > Offset(0)
-            || self.policy.age_ms.is_some() && state.end_offset() > Offset(0);
+            || state.topics().last_removed_record_index() > 0;
         let elapsed_ms =
             self.no_op_backoff_start_ms.map(|start_ms| state.log_time_ms().saturating_sub(start_ms));
         let backoff_ms = elapsed_ms.filter(|ms| *ms < MS_PER_MARK).map(|ms| ms.max(NO_OP_BACKOFF_MS_MIN));
@@ -235,7 +214,7 @@ impl RetentionScheduler {
         let replica = applied.replica;
         // While clients cannot write, only these entries compact old key versions, and remove them from the state.
         let frees_versions = || {
-            replica.local_or_quorum_shortage().is_some()
+            are_writes_rejected(applied)
                 && replica.can_write_essential_entries()
                 && (head.kv().is_compaction_due(log_time_ms)
                     && head.kv().oldest_revision() < head.kv().revision()
@@ -255,6 +234,7 @@ impl RetentionScheduler {
     ) -> Result<Vec<Operation>, HaltReason> {
         let is_due = now >= self.next_relocation_slice_at
             && !self.is_reading_disk
+            && applied.replica.can_write_reclaim_entries()
             && applied.state.applied_index() >= self.last_relocation_entry_index;
         let Some(relocation) = self.relocation.as_mut().filter(|_| is_due) else { return Ok(Vec::new()) };
 
@@ -265,8 +245,9 @@ impl RetentionScheduler {
         let (operations, fetches) = relocation.next_slice(applied, head, bytes_max)?;
         if !operations.is_empty() {
             self.last_relocation_entry_index = applied.replica.next_index();
-            self.throttled_until_log_bytes +=
-                operations.iter().map(Operation::encoded_bytes_max).sum::<usize>() as u64;
+            let bytes = operations.iter().map(Operation::encoded_bytes_max).sum::<usize>() as u64;
+            self.throttled_until_log_bytes += bytes;
+            applied.replica.volume.record_relocation(bytes);
         }
 
         // A chain of batches may need a disk read for each one, so only a write or a scan starts a pause.
@@ -280,37 +261,6 @@ impl RetentionScheduler {
         self.relocation.take_if(|relocation| relocation.is_done());
         Ok(operations)
     }
-
-    /// Returns the trim that the policy requires, if a check is due.
-    fn due_trim(
-        &mut self,
-        now: MonotonicTime,
-        applied: AppliedView<'_>,
-        head: &StateMachine,
-    ) -> Option<TrimRequest> {
-        let written_bytes = applied.log().counters().synced_block_bytes;
-        if now < self.next_trim_check_at && written_bytes < self.trim_check_at_log_bytes {
-            return None;
-        }
-        self.next_trim_check_at = now + TRIM_CHECK_INTERVAL_US;
-        self.trim_check_at_log_bytes = written_bytes + TRIM_CHECK_BYTES;
-
-        // An age limit of 0 keeps only the active segment.
-        let bytes = if self.policy.age_ms == Some(0) { Some(0) } else { self.policy.keep_bytes };
-        let first_index = bytes.and_then(|bytes| size_retention_start_index(applied, bytes));
-        let by_size = first_index.map(|index| applied.first_indexed_offset_from(index));
-        let since_ms =
-            self.policy.age_ms.and_then(|age_ms| applied.replica.log_time_ms(now).checked_sub(age_ms));
-        let by_age = since_ms.map(|since_ms| {
-            applied
-                .state
-                .record_times()
-                .first_offset_since(since_ms)
-                .unwrap_or(applied.machine().end_offset())
-        });
-        let before = by_size.max(by_age).filter(|before| *before > head.trim_target())?;
-        Some(TrimRequest { before, reclaim_now: false })
-    }
 }
 
 /// Returns the operations that free the last old versions, if the history is compacted up to the newest revision.
@@ -323,7 +273,11 @@ fn final_compaction_operations(kv: &KvView) -> Option<Vec<Operation>> {
             let no_keys = KeyWrite::Delete { keys: KeyRange::between("-", "-"), count: 0 };
             vec![
                 Operation::Commit(Commit::new_internal(kv.revision(), vec![no_keys], Default::default())),
-                Operation::Retain(RetainRequest { oldest: Some(kv.revision().plus(1)), history_ms: None }),
+                Operation::Retain(RetainRequest {
+                    oldest: Some(kv.revision().plus(1)),
+                    history_ms: None,
+                    history_bytes: None,
+                }),
             ]
         },
     )
@@ -331,20 +285,10 @@ fn final_compaction_operations(kv: &KvView) -> Option<Vec<Operation>> {
 
 /// Returns whether clients wait for disk space, because the disk is full or because one has asked for a trim.
 pub(super) fn is_reclaim_urgent(applied: AppliedView<'_>) -> bool {
-    applied.replica.local_or_quorum_shortage().is_some() || applied.machine().is_reclaim_urgent()
+    are_writes_rejected(applied) || applied.machine().is_reclaim_urgent()
 }
 
-/// Returns the first index of the fewest newest segments that hold `bytes` bytes, or `None` if the log is smaller.
-///
-/// Relocated data is not recent, so it does not count. A trim can extend into the oldest of these segments, up to the
-/// next sparse index mark.
-pub(super) fn size_retention_start_index(applied: AppliedView<'_>, bytes: u64) -> Option<Index> {
-    let mut kept_bytes = 0;
-    let holds_enough = |&(first, size): &(Index, u64)| {
-        kept_bytes += size;
-        kept_bytes
-            >= bytes
-                .saturating_add(BYTES_PER_MARK as u64 + applied.state.relocated_bytes().bytes_since(first))
-    };
-    applied.log().segment_size_lower_bounds().rev().find(holds_enough).map(|(first, _)| first)
+/// Returns whether at least the appends are rejected for lack of space.
+pub(super) fn are_writes_rejected(applied: AppliedView<'_>) -> bool {
+    applied.replica.local_or_quorum_shortage().is_some() || applied.replica.append_rejection().is_some()
 }

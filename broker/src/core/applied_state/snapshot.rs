@@ -19,10 +19,10 @@
 use std::{io, sync::Arc};
 
 use bytes::Bytes;
-use sequor_protocol::Offset;
 use sequor_state::{
     entry_effects::EntryEffectIter,
     feature_level::UnsupportedLevel,
+    ops::WindowStart,
     sections::{SectionError, SectionReader},
 };
 use sequor_wal::{
@@ -33,7 +33,7 @@ use sequor_wal::{
 
 pub use super::snapshot_receiver::SnapshotReceiver;
 use super::{
-    initial_state::TERMS_SECTION,
+    initial_state::{NeededLog, TERMS_SECTION},
     snapshot_receiver::{disk_error, save_with_segment_table},
     term_history::{TermHistory, TermSpan},
 };
@@ -46,7 +46,7 @@ pub struct Snapshot {
     pub last_index: Index,
     /// The position of the entry just before the snapshot's log, which has all entries that the checkpoint needs.
     pub prev_entry: EntryId,
-    /// The content of the checkpoint file.
+    /// The content of the checkpoint file. On the sender it may be mapped, so an access can block.
     pub checkpoint_data: Bytes,
 }
 
@@ -83,19 +83,17 @@ impl Snapshot {
     /// or precede `log_start`.
     pub(super) fn load(disk: &dyn Disk, last_index: Index, log_start: Index) -> io::Result<Option<Self>> {
         let Ok(Some(checkpoint_data)) = Checkpoint::read_raw(disk, last_index) else { return Ok(None) };
-        let start = Checkpoint::decode(last_index, &checkpoint_data)
-            .ok()
-            .and_then(|state| CoreStartupState::from_checkpoint(&state).ok());
-        let Some(start) = start else { return Ok(None) };
-        let first = start.compute_log_pins().first_needed_index();
-        // A log that was never trimmed is sent whole, so that the receiver's backups reach back to its start too.
-        let before = if start.state().first_offset() == Offset(0)
+        let Ok(checkpoint) = Checkpoint::decode(last_index, &checkpoint_data) else { return Ok(None) };
+        let Ok(needed) = NeededLog::from_checkpoint(&checkpoint) else { return Ok(None) };
+        let first = needed.first_index;
+        // A log that was never reclaimed is sent whole, so that the receiver's backups reach back to its start too.
+        let before = if first <= WindowStart::INITIAL.index
             && log_start <= 1
             && let EntryLookupResult::Found(before) = find_entry(disk, 0)?
         {
             Some(before)
         } else if first > last_index {
-            Some(start.last_entry())
+            Some(checkpoint.last_entry())
         } else {
             match find_entry(disk, first - 1)? {
                 EntryLookupResult::Found(before) => Some(before),
@@ -235,7 +233,8 @@ impl Snapshot {
     pub fn decode_state(&self) -> Result<CoreStartupState, String> {
         let checkpoint =
             Checkpoint::decode(self.last_index, &self.checkpoint_data).map_err(|error| error.to_string())?;
-        let start = CoreStartupState::from_checkpoint(&checkpoint).map_err(|error| error.to_string())?;
+        let start =
+            CoreStartupState::borrow_from_checkpoint(&checkpoint).map_err(|error| error.to_string())?;
         if start.compute_log_pins().first_needed_index() > self.prev_entry.index {
             Ok(start)
         } else {

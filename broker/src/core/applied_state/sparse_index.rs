@@ -19,8 +19,8 @@ use sequor_wal::Index;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    change_index::ChangeIndex, placement_index::PlacementIndex, record_times::RecordTimes,
-    term_history::TermHistory,
+    change_index::ChangeIndex, placement_index::PlacementIndex, term_history::TermHistory,
+    time_index::TimeIndex,
 };
 
 /// Bytes of log between two marks of the sparse index.
@@ -34,12 +34,11 @@ pub(super) const MS_PER_MARK: u64 = 600_000;
 pub(in crate::core) struct LogIndexes {
     pub(in crate::core) offset_index: SparseIndex,
     pub(in crate::core) revision_index: SparseIndex,
-    pub(super) relocated_bytes: ByteCounter,
-    pub(super) record_times: RecordTimes,
+    pub(super) times: TimeIndex,
     /// A checkpoint stores this in a section of its own, with `min_record_index`.
     #[serde(skip)]
     pub(super) changes: ChangeIndex,
-    /// No readable record got its offset in an entry before this index, even if its mark is. Never decreases.
+    /// No record of the window got its offset in an entry before this index, even if its mark is. Never decreases.
     #[serde(skip)]
     pub(super) min_record_index: Index,
     /// A checkpoint stores this in a section of its own.
@@ -52,11 +51,10 @@ pub(in crate::core) struct LogIndexes {
 
 impl LogIndexes {
     /// Discards the marks before `index`, the new start of the log.
-    pub(super) fn trim_before(&mut self, index: Index) {
+    pub(super) fn trim_before(&mut self, index: Index, state: &StateMachine) {
         self.offset_index.trim_before(index);
         self.revision_index.trim_before(index);
-        self.relocated_bytes.trim_before(index);
-        self.record_times.trim_before(index);
+        self.times.trim_before(index, state.first_offset());
         self.changes.trim_before(index);
         self.placements.trim_before(index);
         self.min_record_index = self.min_record_index.max(index);
@@ -65,15 +63,15 @@ impl LogIndexes {
     /// Prepares for the entry at `index`, which follows `state`. If that state needs no entry for its records or its
     /// changes, then no later state needs one before `index`, wherever the last mark is.
     pub(super) fn advance_min_indexes(&mut self, state: &StateMachine, index: Index) {
-        if state.first_offset() == state.end_offset() {
+        if state.window_start().offset == state.end_offset() {
             self.min_record_index = index;
         }
         self.changes.advance_min_unrelocated_index(state.kv(), index);
     }
 
-    /// Returns a lower bound on the indexes of the entries with readable records, if there is such a record.
+    /// Returns a lower bound on the indexes of the entries with the records of the window, if it has any.
     pub(super) fn first_record_index(&self, state: &StateMachine) -> Option<Index> {
-        let first = Some(state.first_offset()).filter(|first| *first < state.end_offset())?;
+        let first = Some(state.window_start().offset).filter(|first| *first < state.end_offset())?;
         let appended = self.offset_index.index_lower_bound(first.0).max(self.min_record_index);
         inject_bug!(CommittedBatchesNotRetained, return Some(appended));
         Some(self.placements.first_staged_index(first).map_or(appended, |staged| staged.min(appended)))
@@ -83,8 +81,7 @@ impl LogIndexes {
     pub(super) fn check_invariants(&self, state: &StateMachine, applied_index: Index) {
         self.offset_index.check_invariants(state.end_offset().0, applied_index);
         self.revision_index.check_invariants(state.kv().revision().0 + 1, applied_index);
-        self.relocated_bytes.check_invariants(applied_index);
-        self.record_times.check_invariants(state.end_offset(), applied_index);
+        self.times.check_invariants(state.end_offset(), applied_index);
         self.changes.check_invariants(state.kv(), applied_index);
         self.placements.check_invariants(state.end_offset(), applied_index);
     }
@@ -165,7 +162,7 @@ impl SparseIndex {
     }
 }
 
-/// Counts the bytes of one kind of data in the log, such as relocated data.
+/// Counts the bytes of one kind of data in the log, such as the changes of keys.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(in crate::core) struct ByteCounter {
     total_bytes: u64,
@@ -196,11 +193,6 @@ impl ByteCounter {
             .iter()
             .zip(later_totals)
             .map(|((before, index), after)| (*index, after - before))
-    }
-
-    /// Returns how many bytes of the data the entries from `index` on have, to within [`BYTES_PER_MARK`].
-    pub(super) fn bytes_since(&self, index: Index) -> u64 {
-        self.running_totals.next_marked_number(index).map_or(0, |before| self.total_bytes - before)
     }
 
     /// Asserts that the running totals ascend up to the total.

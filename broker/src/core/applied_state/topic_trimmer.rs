@@ -1,16 +1,16 @@
-//! Decides where the leader trims topics (`sequor_state::ops::TrimTopic`): at their age limits, and where the log is to
-//! be trimmed. It also splits the extents that are too large for a lowered limit.
+//! Decides where the leader trims topics (`sequor_state::ops::TrimTopic`): at their limits, and at the target of a trim
+//! of the records without a topic. It also splits the extents that are partly trimmed, or too large for a lowered limit.
 
-use sequor_protocol::TopicRetention;
+use sequor_protocol::{Offset, UNNAMED_TOPIC};
 use sequor_state::{
-    ops::{Operation, SplitExtent, TrimTopic},
+    ops::{Operation, ResolveRetention, SplitExtent, TrimTopic},
     state_machine::StateMachine,
     topics::topic::Topic,
 };
 use sequor_wal::{Index, ReadError};
 
 use super::{
-    chain_reader::{ChainRead, ChainReader, ChainedBatch},
+    chain_reader::{ChainKind, ChainRead, ChainReader, ChainedBatch},
     indexed_state_machine::AppliedView,
 };
 use crate::core::reads::{DiskReadWaiter, ReadService};
@@ -37,10 +37,19 @@ impl TopicTrimmer {
         (head, log_time_ms): (&StateMachine, u64),
         reads: &mut ReadService,
     ) -> Result<Vec<Operation>, ReadError> {
+        if head.topics().is_resolving_retention() {
+            return Ok(vec![Operation::ResolveRetention(ResolveRetention)]);
+        }
+
+        let is_trimming = head.trim_progress() < head.trim_target();
+        let unnamed =
+            head.topics().get(UNNAMED_TOPIC).filter(|_| is_trimming).map(|topic| (UNNAMED_TOPIC, topic));
+        let others = head
+            .topics()
+            .due_for_trim(log_time_ms)
+            .filter(|(name, _)| !is_trimming || *name != UNNAMED_TOPIC);
         let mut operations = Vec::new();
-        for (name, topic) in
-            head.topics().due_for_trim(head.trim_target(), log_time_ms).take(TOPICS_PER_ENTRY_MAX)
-        {
+        for (name, topic) in unnamed.into_iter().chain(others).take(TOPICS_PER_ENTRY_MAX) {
             if self.is_reading_disk || !operations.is_empty() && applied.budget.is_exhausted() {
                 break;
             }
@@ -68,39 +77,45 @@ impl TopicTrimmer {
         name: &str,
         topic: &Topic,
     ) -> ChainRead<Operation> {
+        let target = if name == UNNAMED_TOPIC { head.trim_target() } else { Offset(0) };
+        let trim_to =
+            |new_first_offset| Operation::TrimTopic(TrimTopic { name: name.to_owned(), new_first_offset });
+        let age_limit_ms = topic.retention().age_limit_ms();
+        let mut older_bytes = 0;
         let expired =
             topic.extents_from(topic.first_offset()).take(EXTENTS_PER_TRIM_MAX).take_while(|extent| {
-                match topic.retention() {
-                    TopicRetention::Log => extent.end_log_offset <= head.trim_target(),
-                    TopicRetention::Own { age_ms, .. } => age_ms
-                        .is_some_and(|age_ms| extent.last_log_time_ms.saturating_add(age_ms) <= log_time_ms),
-                }
+                older_bytes += extent.stored_bytes();
+                extent.end_log_offset <= target
+                    || topic.reaches_size_limit_without(older_bytes)
+                    || age_limit_ms
+                        .is_some_and(|age_ms| extent.last_log_time_ms.saturating_add(age_ms) <= log_time_ms)
             });
-
-        let name = name.to_owned();
         if let Some(last) = expired.last() {
             applied.budget.charge(EXTENTS_PER_TRIM_MAX);
-            return Ok(Ok(Operation::TrimTopic(TrimTopic {
-                name,
-                new_first_offset: last.end_topic_offset,
-                first_record_location: None,
-            })));
+            return Ok(Ok(trim_to(last.end_topic_offset)));
         }
 
         let oldest = topic.oldest_extent().expect("a topic that is due has records");
-        if topic.retention() != TopicRetention::Log {
-            return Ok(self.reader.read_extent(applied, topic, oldest)?.map(|batches| {
-                let batches = ChainedBatch::to_extent_batches(&batches);
-                Operation::SplitExtent(SplitExtent::new(name, topic, &batches, log_time_ms))
-            }));
+        if oldest.first_log_offset < target && !topic.has_partly_trimmed_extent() {
+            return Ok(self
+                .reader
+                .find_record_from_log_offset(applied, (topic, oldest), target)?
+                .map(trim_to));
         }
 
-        let found = self.reader.find_record_from_log_offset(applied, (topic, oldest), head.trim_target())?;
-        Ok(found.map(|(new_first_offset, log_offset, index)| {
-            Operation::TrimTopic(TrimTopic {
-                name,
-                new_first_offset,
-                first_record_location: Some((log_offset, index)),
+        let last = oldest.last_batch_location();
+        let batches = self.reader.read_batches(applied, ChainKind::Topic, last, oldest.first_topic_offset)?;
+        Ok(batches.map(|batches| {
+            Operation::SplitExtent(if topic.has_partly_trimmed_extent() {
+                let batches: Vec<_> = batches.chunks(1).map(ChainedBatch::describe).collect();
+                SplitExtent::at_first_offset(name.to_owned(), topic, &batches)
+            } else {
+                SplitExtent::at_limit(
+                    name.to_owned(),
+                    topic,
+                    &ChainedBatch::to_extent_batches(&batches),
+                    log_time_ms,
+                )
             })
         }))
     }

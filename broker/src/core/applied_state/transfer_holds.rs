@@ -3,7 +3,7 @@
 //! A hold is local to one broker, and is not persisted. It cannot fill the disk:
 //!
 //! - It has a lease, so it ends if its transfer has died.
-//! - It has a size limit: the size of the log when the hold began, but at least `keep_bytes` and four segments. Beyond
+//! - It has a size limit: the size of the log when the hold began, but at least the window and four segments. Beyond
 //!   that, the broker deletes the oldest held segments, and the transfer fails when it reaches them.
 //! - It keeps nothing while the disk is nearly full.
 
@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 use sequor_protocol::BrokerId;
 use sequor_wal::{Index, Log};
 
-use crate::core::{RetentionPolicy, time::MonotonicTime};
+use crate::core::time::MonotonicTime;
 
 /// A hold ends if it is not renewed for this many microseconds.
 pub const HOLD_LEASE_US: u64 = 30_000_000;
@@ -53,7 +53,7 @@ impl TransferHolds {
         id: TransferId,
         first_index: Index,
         log: &Log,
-        policy: RetentionPolicy,
+        window_bytes: Option<u64>,
     ) {
         let held_segments_max = match self.holds.get(&id) {
             Some(hold) => hold.held_segments_max,
@@ -61,7 +61,7 @@ impl TransferHolds {
             // The log includes what other holds keep, so its size would raise the limit with each overlapping transfer.
             None if let Some(other) = self.holds.values().next() => other.held_segments_max,
             None => {
-                let kept_segments = policy.keep_bytes.unwrap_or(0).div_ceil(log.settings().segment_bytes);
+                let kept_segments = window_bytes.unwrap_or(0).div_ceil(log.settings().segment_bytes);
                 log.segment_first_indexes().count().max(kept_segments as usize).max(HELD_SEGMENTS_MIN)
             }
         };

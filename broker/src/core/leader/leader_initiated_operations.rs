@@ -264,7 +264,7 @@ impl InternalProposer<'_> {
         });
         let has_room = (self.proposer.free_commit_window_bytes() > 0 || !is_in_flight)
             && context.replica.can_write_reclaim_entries();
-        if machine.topics().is_empty() || !has_room || !self.is_panic_backoff_over(context, what) {
+        if !has_room || !self.is_panic_backoff_over(context, what) {
             return;
         }
 

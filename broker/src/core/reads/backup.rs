@@ -4,7 +4,7 @@
 //! starts at the cluster's first entry, the oldest checkpoint is the cluster's initial state.
 //!
 //! The client requests each chunk, so it controls the rate. It also holds the entries that it still needs
-//! (`transfer_holds.rs`). Concurrent backups share the checkpoints, which stay in memory because newer ones
+//! (`transfer_holds.rs`). Concurrent backups share the checkpoints, which stay mapped because newer ones
 //! replace their files.
 //!
 //! Another thread reads the backup chunks, because most of the data is only on disk. It reads only one chunk at a time
@@ -58,6 +58,8 @@ pub struct BackupReadTask {
 enum ChunkSource {
     /// Reads the checkpoints. This broker's log starts at index `first`.
     Checkpoint { disk: Arc<dyn Disk>, first: Index },
+    /// Reads the cached checkpoints from the byte `at` on.
+    CachedCheckpoint { checkpoints: CheckpointSet, at: u64 },
     /// Reads log entries to fill a chunk whose other fields are already set.
     Log(Box<(SerializeEntriesTask, LogChunk)>),
 }
@@ -71,7 +73,7 @@ pub struct BackupReadResult {
 
 #[derive(Debug)]
 enum ChunkData {
-    Checkpoint(Option<CheckpointSet>),
+    Checkpoint(Option<(CheckpointSet, CheckpointChunk)>),
     Log(Result<LogChunk, ReadError>),
 }
 
@@ -81,7 +83,11 @@ impl BackupReadTask {
     pub fn run(&self) -> BackupReadResult {
         let data = match &self.source {
             ChunkSource::Checkpoint { disk, first } => {
-                ChunkData::Checkpoint(CheckpointSet::load(&**disk, *first).ok().flatten())
+                let checkpoints = CheckpointSet::load(&**disk, *first).ok().flatten();
+                ChunkData::Checkpoint(checkpoints.map(|checkpoints| with_chunk_at(checkpoints, 0)))
+            }
+            ChunkSource::CachedCheckpoint { checkpoints, at } => {
+                ChunkData::Checkpoint(Some(with_chunk_at(checkpoints.clone(), *at)))
             }
             ChunkSource::Log(extraction) => {
                 let (extract, chunk) = &**extraction;
@@ -96,12 +102,14 @@ impl BackupReadTask {
     }
 }
 
-fn checkpoint_chunk(image: &CheckpointSet, at: u64) -> CheckpointChunk {
-    let content = &image.encoded;
-    let needs = image.prev_entry.index + 1;
-    let begin = usize::try_from(at).unwrap_or(usize::MAX).min(content.len());
-    let bytes = content.slice(begin..content.len().min(begin + CHUNK_BYTES));
-    CheckpointChunk { id: image.id, first_needed_index: needs, total: content.len() as u64, bytes }
+fn with_chunk_at(checkpoints: CheckpointSet, at: u64) -> (CheckpointSet, CheckpointChunk) {
+    let chunk = CheckpointChunk {
+        id: checkpoints.id,
+        first_needed_index: checkpoints.prev_entry.index + 1,
+        total: checkpoints.encoded_bytes(),
+        bytes: checkpoints.read(at, CHUNK_BYTES),
+    };
+    (checkpoints, chunk)
 }
 
 impl BrokerCore {
@@ -145,8 +153,8 @@ impl BackupSender {
         }
 
         let response = match data {
-            ChunkData::Checkpoint(image) => {
-                let chunk = image.as_ref().map(|image| checkpoint_chunk(image, 0));
+            ChunkData::Checkpoint(read) => {
+                let (image, chunk) = read.unzip();
                 self.cached_checkpoint = image.map(|image| (image, now + CHECKPOINT_CACHE_US));
                 Response::BackupChunk(BackupChunkResponse::Checkpoint(chunk.unwrap_or_default()))
             }
@@ -175,10 +183,9 @@ impl BackupSender {
             BackupChunkRequest::Release { .. } => return ready(BackupChunkResponse::Released),
             BackupChunkRequest::Checkpoint { id, at } => {
                 self.cached_checkpoint.take_if(|(cached, _)| cached.prev_entry.index + 1 < first);
-                match &mut self.cached_checkpoint {
-                    Some((cached, until)) if id.is_none_or(|id| id == cached.id) => {
-                        *until = now + CHECKPOINT_CACHE_US;
-                        return ready(BackupChunkResponse::Checkpoint(checkpoint_chunk(cached, at)));
+                match &self.cached_checkpoint {
+                    Some((cached, _)) if id.is_none_or(|id| id == cached.id) => {
+                        ChunkSource::CachedCheckpoint { checkpoints: cached.clone(), at }
                     }
                     _ if id.is_some() => {
                         return ready(BackupChunkResponse::Checkpoint(CheckpointChunk::default()));

@@ -164,7 +164,7 @@ pub(super) struct ReaderRegistry {
     idle_subscription_index: SubscriptionIndex,
     /// Idle watchers of keys.
     idle_watcher_index: WatchIndex,
-    /// The first offset of the log when idle subscriptions were last checked against it.
+    /// The first offset that a scan could deliver when idle subscriptions were last checked against it.
     last_checked_first_offset: Offset,
     /// The number of the current round of progress notifications.
     pub(super) progress_notify_round: u64,
@@ -288,7 +288,7 @@ impl ReaderRegistry {
     /// [`ReaderRegistry::notify_watchers`] handle the writes that concern a reader.
     pub(super) fn wake_for_progress_notify(&mut self, applied: AppliedView<'_>) {
         let state = applied.machine();
-        let first = state.first_offset();
+        let first = state.window_start().offset.max(state.first_offset());
         let end = state.end_offset();
         let revision = state.kv().revision();
         let next = applied.state.applied_index() + 1;
@@ -298,7 +298,7 @@ impl ReaderRegistry {
         if self.last_notified_round != self.progress_notify_round {
             owed.extend(self.idle_subscriptions(|it| it.has_unsent_progress(state)));
         } else if is_trimmed {
-            // A client could not resubscribe at a position that is trimmed.
+            // After a reconnect at an earlier position, a reader might have to assume that it has missed records.
             owed.extend(
                 self.idle_subscriptions(|it| it.topic().is_none() && it.needs_progress_notification(first)),
             );

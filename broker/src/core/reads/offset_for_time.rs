@@ -1,4 +1,4 @@
-//! Finds the first record written at or after a point in time, and the revision at that record.
+//! Finds the first record written at or after a point in time, and the revision at a record.
 //!
 //! Each entry contains the wall-clock time that the brokers agreed on when it was proposed (`wall_clock.rs`). The
 //! sparse index has one mark per 64 KiB of log (`sparse_index.rs`), and each marked entry has records. A search
@@ -12,12 +12,14 @@
 //! The entries' times need not be monotonic, because the clocks of a quorum can be set back. The search then returns
 //! one of the offsets at which a record before the target time is followed by one at or after it.
 //!
+//! Before the window, only the coarse index of times remains (`time_index.rs`). The result can then be early.
+//!
 //! Old entries may be only on disk, and the core does not block on the disk (`disk_reads.rs`), so a search is
 //! resumable.
 
 use std::ops::Range;
 
-use sequor_protocol::{LogBounds, Offset, Response, Revision, Timeline};
+use sequor_protocol::{LogBounds, Offset, Rejection, Response, Revision, Timeline};
 use sequor_state::entry_effects::{EntryEffectIter, WALL_TIME_OFFSET, u64_at};
 use sequor_wal::{Index, ReadBlockingPolicy, ReadError};
 
@@ -39,13 +41,11 @@ pub(in crate::core) struct TimestampSearch {
     /// The upper bound of the search: an entry in the sparse index that was written at or after the target time, or
     /// `Index::MAX` if none is known.
     upper_index: Index,
-    /// The offset of the record, while the search looks for its revision.
-    found_offset: Option<Offset>,
 }
 
 impl TimestampSearch {
     pub(super) fn new(target_time_ms: u64) -> Self {
-        Self { target_time_ms, lower_index: 0, upper_index: Index::MAX, found_offset: None }
+        Self { target_time_ms, lower_index: 0, upper_index: Index::MAX }
     }
 
     /// Continues the search as far as the log is in memory. The response has the end offset of the log at the target
@@ -58,13 +58,15 @@ impl TimestampSearch {
     ) -> Result<ReadResult, HaltReason> {
         let log = applied.log();
         let positions = applied.state.offset_index();
-        let first = applied.machine().first_offset();
-        if let Some(offset) = self.found_offset {
-            return applied.offset_and_revision_at(offset.max(first), timeline, wait);
-        }
-
-        let mut respond_at =
-            |offset| applied.offset_and_revision_at(*self.found_offset.insert(offset), timeline, wait);
+        let bounds = applied.machine().log_bounds(timeline);
+        let first = bounds.first.max(applied.machine().window_start().offset);
+        let respond_at = |mut end: Offset| {
+            if end <= first {
+                let coarse = applied.state.times().first_offset_written_since(self.target_time_ms);
+                end = coarse.unwrap_or(first).clamp(bounds.first, first);
+            }
+            Ok(ReadResult::Ready(Response::GetEnd(LogBounds { end, ..bounds })))
+        };
         self.lower_index = self.lower_index.max(positions.index_lower_bound(first.0)).max(log.first_index());
         if self.upper_index <= self.lower_index {
             // The records up to `upper_index` were trimmed in the meantime.
@@ -127,22 +129,20 @@ impl AppliedView<'_> {
         timeline: Timeline,
         wait: ReadBlockingPolicy,
     ) -> Result<ReadResult, HaltReason> {
-        let first = self.machine().first_offset();
-        let end = self.machine().end_offset();
+        let bounds = self.machine().log_bounds(timeline);
+        let first = self.machine().window_start().offset;
+        let end = bounds.end;
         if offset > end || offset < first {
-            let rejection = self.machine().out_of_range_rejection(None, offset);
+            let rejection = if (bounds.first..first).contains(&offset) {
+                Rejection::BeforeWindow { requested: offset, first }
+            } else {
+                self.machine().out_of_range_rejection(None, offset)
+            };
             return Ok(ReadResult::Ready(Response::Rejected(rejection)));
         }
 
-        let respond = |revision| {
-            Ok(ReadResult::Ready(Response::GetEnd(LogBounds {
-                first,
-                end: offset,
-                revision,
-                timeline,
-                topic_id: None,
-            })))
-        };
+        let respond =
+            |revision| Ok(ReadResult::Ready(Response::GetEnd(LogBounds { end: offset, revision, ..bounds })));
         if offset == end {
             return respond(self.machine().kv().revision());
         }

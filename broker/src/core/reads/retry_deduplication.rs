@@ -46,7 +46,7 @@ impl AppliedView<'_> {
         };
 
         if state.is_original_batch_trimmed(batch) {
-            // The records were written, but are trimmed and cannot be compared.
+            // The records were written, but their entries may be reclaimed.
             return reject(Rejection::AlreadyCommitted { next: batch.end_sequence() });
         }
 

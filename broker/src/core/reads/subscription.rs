@@ -5,8 +5,8 @@
 //! requested offset.
 //!
 //! A subscription to a topic or to one producer does not scan the log. Each of its deliveries reads one chain of that
-//! topic's or producer's batches (`chain_reader.rs`). A subscription to a topic prefix merges the chains of its topics
-//! for older records (`topic_merge.rs`), and then scans the log.
+//! topic's or producer's batches (`chain_reader.rs`). Before the window, every reader of several topics merges their
+//! chains instead (`topic_merge.rs`). Within the window, it meets removed records too, and skips them or fails.
 //!
 //! A scan that meets the placement of staged batches reads them from their earlier entries.
 
@@ -16,7 +16,7 @@ use bytes::Bytes;
 use sequor_injected_bugs::inject_bug;
 use sequor_protocol::{
     BatchPosition, Offset, ProducerId, RecordFilter, Rejection, Response, SubscribeRequest,
-    SubscriptionBatches, TopicError, TopicId, TopicPrefix, batch::Batch,
+    SubscriptionBatches, TopicError, TopicId, UNNAMED_TOPIC, batch::Batch,
 };
 use sequor_state::{
     entry_effects::{EntryEffect, EntryEffectIter, Placement},
@@ -196,9 +196,11 @@ impl Subscription {
         if let Err(rejection) = state.check_no_subtopic_is_missed(&self.filter) {
             return Ok(ReadResult::Ready(Response::Rejected(rejection)));
         }
-        if let Some(topics) = &self.filter.topic_prefix {
-            self.merge =
-                self.merge.take().or_else(|| TopicMerge::start_if_needed(topics, state, next).map(Box::new));
+        if self.topic().is_none() {
+            self.merge = self
+                .merge
+                .take()
+                .or_else(|| TopicMerge::start_if_needed(&self.filter, state, next).map(Box::new));
         } else if next < first {
             return Ok(ReadResult::Ready(Response::Rejected(
                 state.out_of_range_rejection(self.topic(), next),
@@ -242,7 +244,8 @@ impl Subscription {
         }
 
         let DeliveryBuilder { delivery, failure, .. } = builder;
-        if let Some(rejection) = failure {
+        // The reader first gets what precedes the loss. The next call finds it again.
+        if let Some(rejection) = failure.filter(|_| delivery.next == next) {
             return Ok(ReadResult::Ready(Response::Rejected(rejection)));
         }
         // An empty delivery keeps an unfinished merge scheduled.
@@ -288,11 +291,16 @@ impl DeliveryBuilder<'_> {
             let Some(data) = self.applied.entry_data_at(*index, wait)? else {
                 return Ok(Some(prefetch_for_scan(self.applied.log(), *index)));
             };
+            let before = self.delivery.next;
             let fetch = self.add_entry(*index, &data, reader)?;
             if self.is_full || fetch.is_some() {
                 return Ok(fetch);
             }
             *index += 1;
+            if self.delivery.next == before {
+                // A relocation or a sequencer can write gigabytes without a record.
+                *index = self.applied.state.offset_index().index_lower_bound(before.0).max(*index);
+            }
         }
         Ok(None)
     }
@@ -320,7 +328,12 @@ impl DeliveryBuilder<'_> {
 
         Ok(reader.read_batches(self.applied, kind, last, from)?.map(|batches| {
             for chained in batches {
-                if self.try_add_batch(&chained.batch, chained.first_offset, chained.encoded.len()) {
+                let is_added = if kind == ChainKind::Topic {
+                    self.try_add_batch(&chained.batch, chained.first_offset, chained.encoded.len())
+                } else {
+                    self.try_add_scanned_batch(&chained.batch, &chained.position, chained.encoded.len())
+                };
+                if is_added {
                     self.push_chunk(chained.encoded);
                 }
                 if self.is_full {
@@ -355,7 +368,7 @@ impl DeliveryBuilder<'_> {
                     self.delivery.next = self.delivery.next.max(end);
                     *merge = None;
                 }
-                Ok(MergeStep::Failed(rejection)) => self.fail(rejection),
+                Ok(MergeStep::Missed(topic)) => self.fail_for_missed_records(&topic),
             }
         }
         Ok(Ok(()))
@@ -366,28 +379,66 @@ impl DeliveryBuilder<'_> {
         self.is_full = self.skipped_bytes >= SKIPPED_BYTES_MAX;
     }
 
-    fn fail(&mut self, rejection: Rejection) {
-        self.failure = Some(rejection);
+    fn fail_for_missed_records(&mut self, topic: &str) {
+        let state = self.applied.machine();
+        self.failure =
+            Some(if self.filter.topic_prefix.is_none() && self.delivery.next < state.first_offset() {
+                state.out_of_range_rejection(None, self.delivery.next)
+            } else {
+                TopicError::Trimmed.into_rejection(topic)
+            });
         self.is_full = true;
     }
 
-    /// Like [`Self::try_add_batch`], but also applies the filter's topic prefix to a batch that a scan has found.
+    /// Like [`Self::try_add_batch`], for a batch in the window. Its topic may be unwanted, or may have removed it.
     fn try_add_scanned_batch(&mut self, batch: &Batch, position: &BatchPosition, bytes: usize) -> bool {
+        let topics = self.applied.machine().topics();
         let after = position.offset.plus(batch.record_count().into());
-        if let Some(topics) = self.filter.topic_prefix.as_ref().filter(|_| after > self.delivery.next) {
-            let name = batch.topic().filter(|name| topics.matches(name)).unwrap_or_default();
-            let topic = self.applied.machine().topics().get(name).zip(position.topic);
-            let Some((topic, start)) = topic.filter(|(topic, start)| topic.id() == start.id) else {
-                self.count_skipped_bytes(bytes);
-                self.delivery.next = after;
-                return false;
-            };
-            if start.offset.plus(self.delivery.next.0 - position.offset.0) < topic.first_offset() {
-                self.fail(TopicError::Trimmed.into_rejection(name));
-                return false;
-            }
+        let start = position.offset.max(self.delivery.next);
+        let may_be_removed = start < topics.removals().upper_bound().end;
+        inject_bug!(ScanDeliversRemoved, let may_be_removed = false);
+        if after <= start || !may_be_removed && self.filter.topic_prefix.is_none() {
+            return self.try_add_batch(batch, position.offset, bytes);
         }
-        self.try_add_batch(batch, position.offset, bytes)
+
+        let name = batch.topic().unwrap_or(UNNAMED_TOPIC);
+        if !self.filter.selects_topic(name) {
+            self.skip_batch(batch, after, bytes);
+            return false;
+        }
+        let first_kept =
+            topics.get(name).filter(|topic| topic.id() == position.topic.id).map_or(after, |topic| {
+                position
+                    .offset
+                    .plus(topic.first_offset().0.saturating_sub(position.topic.offset.0))
+                    .min(after)
+            });
+        if first_kept <= start || !self.may_match(batch, position.offset) {
+            return self.try_add_batch(batch, position.offset, bytes);
+        }
+
+        if topics.removals().newest_of(name).id > self.filter.last_skipped_removal {
+            self.fail_for_missed_records(name);
+        } else {
+            self.skip_batch(batch, first_kept, bytes);
+            // The reader drops the start of a batch only if a delivery has ended after it.
+            self.is_full |= first_kept < after;
+        }
+        false
+    }
+
+    fn may_match(&self, batch: &Batch, first: Offset) -> bool {
+        let producer = || self.applied.machine().producers().filter_name(batch.producer());
+        self.filter.matches_all() || self.filter.may_match_batch(&producer(), batch, first)
+    }
+
+    /// Continues at the offset `next`, and counts the cost of the batch before it.
+    fn skip_batch(&mut self, batch: &Batch, next: Offset, bytes: usize) {
+        let has_checked_keys = self.filter.keys.is_some() || self.filter.partition.is_some();
+        self.count_skipped_bytes(
+            bytes + usize::from(has_checked_keys) * batch.record_count() as usize * KEY_CHECK_COST_BYTES,
+        );
+        self.delivery.next = next;
     }
 
     /// Adds a batch that starts at the offset `first` and takes `bytes` bytes in the log. Returns `false` if the batch
@@ -399,14 +450,8 @@ impl DeliveryBuilder<'_> {
         }
 
         let bytes = bytes.max(batch.decompressed_bytes() / DELIVERY_EXPANSION_MAX);
-        let producer = || self.applied.machine().producers().filter_name(batch.producer());
-        let is_wanted = self.filter.matches_all() || self.filter.may_match_batch(&producer(), batch, first);
-        if !is_wanted {
-            let has_checked_keys = self.filter.keys.is_some() || self.filter.partition.is_some();
-            self.count_skipped_bytes(
-                bytes + usize::from(has_checked_keys) * batch.record_count() as usize * KEY_CHECK_COST_BYTES,
-            );
-            self.delivery.next = after;
+        if !self.may_match(batch, first) {
+            self.skip_batch(batch, after, bytes);
             return false;
         }
 
@@ -484,13 +529,10 @@ impl DeliveryBuilder<'_> {
     ) -> ChainRead<()> {
         let state = self.applied.machine();
         let from = self.delivery.next;
-        let is_selected =
-            |topics: &TopicPrefix| placement.topic_name(state).is_some_and(|it| topics.matches(it));
-        // A prefix reader has to learn of removed records, whoever wrote them.
-        let is_wanted = match &self.filter.topic_prefix {
-            Some(topics) => is_selected(topics),
-            None => self.filter.matches_producer(&state.producers().filter_name(placement.producer())),
-        };
+        // Only the batches have the name of a deleted topic.
+        let topic = state.topics().name_of(placement.position_after(0).topic.id);
+        let is_wanted = topic.is_none_or(|name| self.filter.selects_topic(name))
+            && self.filter.matches_producer(&state.producers().filter_name(placement.producer()));
         let end = placement.position_after(placement.run().record_count.into()).offset;
         if !is_wanted && end > from {
             self.delivery.next = end;

@@ -1,4 +1,4 @@
-//! Merges the batches of all topics with a name prefix by their log offsets.
+//! Merges the batches of all topics that a reader selects by their log offsets.
 //!
 //! The merge follows the topics' chains, so it finds relocated records, and does not read those of other topics. It
 //! proceeds in steps of bounded cost: it first visits each topic, and then always advances the cursor with the lowest
@@ -10,7 +10,7 @@ use std::{
 };
 
 use sequor_injected_bugs::inject_bug;
-use sequor_protocol::{BatchLocation, Offset, Rejection, TopicError, TopicId, TopicPrefix};
+use sequor_protocol::{BatchLocation, Offset, RecordFilter, RemovalId, TopicId, UNNAMED_TOPIC};
 use sequor_state::{state_machine::StateMachine, topics::topic::Topic};
 use sequor_wal::Index;
 
@@ -35,8 +35,8 @@ pub(super) enum MergeStep {
     Continue(usize),
     /// No record remains before this log offset, at which the merge ends.
     Finished(Offset),
-    /// The reader may have missed removed records.
-    Failed(Rejection),
+    /// The reader may have missed removed records of this topic.
+    Missed(String),
 }
 
 /// The first wanted record of a batch.
@@ -47,7 +47,6 @@ struct BatchStart {
     location: BatchLocation,
     /// The entry that holds the records.
     entry_index: Index,
-    end_topic_offset: Offset,
 }
 
 #[derive(Debug)]
@@ -55,8 +54,6 @@ struct Cursor {
     topic_name: Arc<str>,
     /// The next batches as far as they are known, in reverse order.
     next_batches: Vec<BatchStart>,
-    /// The topic offset after the last batch that the reader has passed.
-    passed_end: Option<Offset>,
 }
 
 /// A merge of the records before a log offset.
@@ -65,34 +62,47 @@ struct Cursor {
 /// knows its next batch.
 #[derive(Debug)]
 pub(super) struct TopicMerge {
-    topics: TopicPrefix,
+    filter: RecordFilter,
+    /// The reader has missed no record of the removals up to this one, or skips them.
+    last_checked_removal: RemovalId,
     end_offset: Offset,
     /// The name from which topics have not been visited yet.
     unvisited_from: Option<Arc<str>>,
     cursors: BTreeMap<(Offset, TopicId), Cursor>,
     reader: ChainReader,
-    /// The rest of the placement that was read last. Its batches are adjacent in the log's order.
-    placed_batches: VecDeque<ChainedBatch>,
+    /// The rest of the extent or placement that was read last.
+    read_batches: VecDeque<ChainedBatch>,
 }
 
 impl TopicMerge {
-    /// Starts a merge if a reader at `from` needs one. The reader otherwise scans the log, which shows exactly whether
-    /// it has missed a removed record.
-    pub(super) fn start_if_needed(topics: &TopicPrefix, state: &StateMachine, from: Offset) -> Option<Self> {
-        let end_offset = topics.skips_removed_before.clamp(state.first_offset(), state.end_offset());
+    /// Starts a merge if a reader at `from` precedes the window, or reads a prefix from the start. The reader otherwise
+    /// scans the log, which also shows whether a removed record matches its filter.
+    pub(super) fn start_if_needed(filter: &RecordFilter, state: &StateMachine, from: Offset) -> Option<Self> {
+        let window_offset = state.window_start().offset;
+        let (first_name, end_offset) = match &filter.topic_prefix {
+            Some(_) if from >= window_offset && from > Offset(0) => return None,
+            Some(topics) => (topics.parent_topic().unwrap_or(&topics.prefix), state.end_offset()),
+            None => (UNNAMED_TOPIC, window_offset),
+        };
         (from < end_offset).then(|| Self {
-            topics: topics.clone(),
+            filter: filter.clone(),
+            last_checked_removal: filter.last_skipped_removal,
             end_offset,
-            unvisited_from: Some(topics.parent_topic().unwrap_or(&topics.prefix).into()),
+            unvisited_from: Some(first_name.into()),
             cursors: BTreeMap::new(),
             reader: ChainReader::default(),
-            placed_batches: VecDeque::new(),
+            read_batches: VecDeque::new(),
         })
     }
 
     /// Takes a step towards the first record at or after the log offset `from`, which must never decrease.
     pub(super) fn step(&mut self, applied: AppliedView<'_>, from: Offset) -> ChainRead<MergeStep> {
         let state = applied.machine();
+        inject_bug!(ReaderSkipsToWindow if self.filter.topic_prefix.is_none(), return Ok(Ok(MergeStep::Finished(self.end_offset))));
+        inject_bug!(PrefixSkipsRemoved, self.last_checked_removal = RemovalId::ALL);
+        if self.last_checked_removal < state.topics().removals().upper_bound().id {
+            return self.check_removals(applied, from);
+        }
         if let Some(name) = self.unvisited_from.take() {
             return Ok(Ok(self.visit_topics(state, &name, from)));
         }
@@ -105,10 +115,7 @@ impl TopicMerge {
             return Ok(Ok(MergeStep::Continue(VISIT_COST_BYTES)));
         };
         if bound < from {
-            self.update_first_cursor(from, |cursor| {
-                cursor.passed_end =
-                    cursor.next_batches.pop().map(|it| it.end_topic_offset).or(cursor.passed_end);
-            });
+            self.update_first_cursor(from, |cursor| _ = cursor.next_batches.pop());
             return Ok(Ok(MergeStep::Continue(0)));
         }
 
@@ -116,20 +123,15 @@ impl TopicMerge {
             next.topic_offset >= topic.first_offset() && next.entry_index >= applied.log().first_index()
         };
         if let Some(next) = cursor.next_batches.last().filter(is_current) {
-            if let Some(placed) = self.placed_batches.pop_front_if(|it| it.position.offset == bound) {
-                return Ok(Ok(MergeStep::Batch(bound, placed)));
+            if let Some(batch) = self.read_batches.pop_front_if(|it| it.position.offset == bound) {
+                return Ok(Ok(MergeStep::Batch(bound, batch)));
             }
             let read =
                 self.reader.read_batches(applied, ChainKind::Topic, next.location, next.topic_offset)?;
             return Ok(read.map(|batches| {
-                self.placed_batches = batches.into();
-                MergeStep::Batch(bound, self.placed_batches.pop_front().expect("the location has the record"))
+                self.read_batches = batches.into();
+                MergeStep::Batch(bound, self.read_batches.pop_front().expect("the location has the record"))
             }));
-        }
-        if self.may_miss_records(topic, bound)
-            || cursor.passed_end.is_some_and(|end| end < topic.first_offset())
-        {
-            return Ok(Ok(MergeStep::Failed(TopicError::Trimmed.into_rejection(&cursor.topic_name))));
         }
         self.locate_batches(applied, topic, bound)
     }
@@ -138,8 +140,9 @@ impl TopicMerge {
     fn visit_topics(&mut self, state: &StateMachine, first: &str, from: Offset) -> MergeStep {
         let mut visited = 0;
         for (name, topic) in state.topics().iter_from(first) {
-            let is_selected = self.topics.matches(name);
-            if !is_selected && **name > *self.topics.prefix {
+            let is_selected = self.filter.selects_topic(name);
+            if !is_selected && self.filter.topic_prefix.as_ref().is_some_and(|topics| **name > *topics.prefix)
+            {
                 break;
             }
             if visited == TOPICS_PER_STEP {
@@ -148,12 +151,8 @@ impl TopicMerge {
             }
 
             visited += 1;
-            if is_selected && self.may_miss_records(topic, from) {
-                return MergeStep::Failed(TopicError::Trimmed.into_rejection(name));
-            }
             if is_selected && let Some(extent) = topic.find_extent(|extent| extent.end_log_offset > from) {
-                let cursor =
-                    Cursor { topic_name: Arc::clone(name), next_batches: Vec::new(), passed_end: None };
+                let cursor = Cursor { topic_name: Arc::clone(name), next_batches: Vec::new() };
                 self.cursors.insert((extent.first_log_offset.max(from), topic.id()), cursor);
             }
         }
@@ -179,7 +178,6 @@ impl TopicMerge {
                 topic_offset: chained.first_offset.plus(skipped),
                 location: chained.own_location(),
                 entry_index: chained.entry_index,
-                end_topic_offset: chained.first_offset.plus(chained.batch.record_count().into()),
             })
         };
 
@@ -188,7 +186,9 @@ impl TopicMerge {
             let mut starts: Vec<_> = batches.iter().filter_map(start_of).take(share).collect();
             starts.reverse();
             self.update_first_cursor(extent.end_log_offset, |cursor| cursor.next_batches = starts);
-            MergeStep::Continue(extent.stored_bytes() as usize + batches.len() * VISIT_COST_BYTES)
+            let cost_bytes = extent.stored_bytes() as usize + batches.len() * VISIT_COST_BYTES;
+            self.read_batches = batches.into();
+            MergeStep::Continue(cost_bytes)
         }))
     }
 
@@ -199,9 +199,38 @@ impl TopicMerge {
         self.cursors.insert((cursor.next_batches.last().map_or(bound, |next| next.log_offset), id), cursor);
     }
 
-    /// Returns whether a topic may have removed a record from `from` on that the reader has not agreed to skip.
-    fn may_miss_records(&self, topic: &Topic, from: Offset) -> bool {
-        inject_bug!(PrefixSkipsRemoved, return false);
-        from.max(self.topics.skips_removed_before) < topic.removed_end_log_offset().min(self.end_offset)
+    /// Checks whether the next removals have taken a record of a selected topic from the log offset `from` on.
+    fn check_removals(&mut self, applied: AppliedView<'_>, from: Offset) -> ChainRead<MergeStep> {
+        let topics = applied.machine().topics();
+        let mut cost_bytes = 0;
+        for (name, removal) in topics.removals().iter_after(self.last_checked_removal).take(TOPICS_PER_STEP) {
+            if removal.end > from && name.is_none_or(|name| self.filter.selects_topic(name)) {
+                let missed = MergeStep::Missed(name.unwrap_or(UNNAMED_TOPIC).to_owned());
+                let inexact =
+                    name.and_then(|name| topics.get(name)).filter(|it| it.has_partly_trimmed_extent());
+                let Some((topic, extent)) = inexact.zip(inexact.and_then(Topic::oldest_extent)) else {
+                    return Ok(Ok(missed));
+                };
+
+                // The state has only an upper bound for the end of this removal.
+                let last_removed = Offset(topic.first_offset().0 - 1);
+                let read = self.reader.read_batches(
+                    applied,
+                    ChainKind::Topic,
+                    extent.last_batch_location(),
+                    last_removed,
+                )?;
+                return Ok(read.map(|batches| {
+                    if batches[0].position.offset.plus(last_removed.0 - batches[0].first_offset.0) >= from {
+                        return missed;
+                    }
+                    self.last_checked_removal = removal.id;
+                    MergeStep::Continue(cost_bytes + extent.stored_bytes() as usize)
+                }));
+            }
+            self.last_checked_removal = removal.id;
+            cost_bytes += VISIT_COST_BYTES;
+        }
+        Ok(Ok(MergeStep::Continue(cost_bytes)))
     }
 }

@@ -43,9 +43,7 @@ impl TopicOffsetSearch {
                 if let Some(extent) = topic.find_extent(|extent| extent.last_written_at_ms >= time_ms) =>
             {
                 self.reader.read_extent(applied, topic, extent)?.map(|batches| {
-                    let found = batches
-                        .iter()
-                        .find(|it| it.position.topic.is_some_and(|it| it.written_ms >= time_ms));
+                    let found = batches.iter().find(|it| it.position.topic.written_ms >= time_ms);
                     found
                         .map_or(extent.end_topic_offset, |found| found.first_offset.max(topic.first_offset()))
                 })
@@ -53,9 +51,7 @@ impl TopicOffsetSearch {
             (Some(topic), OffsetSpec::Offset(offset))
                 if let Some(extent) = topic.find_extent(|extent| extent.end_log_offset > offset) =>
             {
-                self.reader
-                    .find_record_from_log_offset(applied, (topic, extent), offset)?
-                    .map(|(found, ..)| found)
+                self.reader.find_record_from_log_offset(applied, (topic, extent), offset)?
             }
             (Some(topic), OffsetSpec::RecordTimestamp { timestamp, from }) if from < bounds.end => {
                 self.find_record_timestamp(applied, topic, timestamp, from.max(bounds.first))?

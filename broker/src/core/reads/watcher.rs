@@ -329,7 +329,9 @@ impl Watcher {
             applied.first_watchable_revision()
         };
 
-        if self.snapshot.as_ref().map_or(self.next_revision < first || self.needs_snapshot, is_trimmed) {
+        let is_compacted = self.next_revision < first
+            || applied.machine().kv().may_lack_progress_changes(&self.keys, self.next_revision);
+        if self.snapshot.as_ref().map_or(is_compacted || self.needs_snapshot, is_trimmed) {
             self.restart_with_snapshot(applied.machine());
             inject_bug!(WatchSkipsCompactedChanges, {
                 self.snapshot = None;
@@ -420,6 +422,7 @@ impl Watcher {
                     if revision < self.next_revision {
                         continue;
                     }
+                    self.next_revision = revision;
                     self.needs_snapshot = revision < kv.oldest_revision()
                         && change.key_writes.iter().any(|written| self.is_overlapping_range_delete(written));
                     if self.needs_snapshot
@@ -432,8 +435,11 @@ impl Watcher {
                 }
             }
 
-            if let ChangeLocation::Original(index) = location {
-                self.next_scan_index = Some(index + 1);
+            match location {
+                ChangeLocation::Original(index) => self.next_scan_index = Some(index + 1),
+                ChangeLocation::Copy { end_revision, .. } => {
+                    self.next_revision = self.next_revision.max(end_revision);
+                }
             }
         }
 

@@ -9,7 +9,7 @@
 
 use std::collections::BTreeMap;
 
-use sequor_protocol::BrokerId;
+use sequor_protocol::{BrokerId, SpacePressure};
 use sequor_state::cluster::members::ClusterMembership;
 use sequor_wal::Term;
 
@@ -113,7 +113,7 @@ impl Replica {
             self.starvation.is_peer_much_less_delayed(*peer)
                 && self.replication_lag(now, *peer).is_some()
                 && self.node.match_index(peer.0) >= self.commit_index()
-                && self.peer_disks.has_space(*peer)
+                && self.peer_disks.pressure(*peer) < SpacePressure::Backpressure
                 && !self.peer_disk_stall_times.contains_key(peer)
         });
         if let Some(successor) = successor {

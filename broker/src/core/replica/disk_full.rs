@@ -2,7 +2,7 @@
 //!
 //! A broker is full if the disk is out of space, or if the OS does not let it open or map more files. All brokers store
 //! the same log, usually on identical machines, so they become full at the same entry. If a full broker stopped, the
-//! whole cluster would stop.
+//! whole cluster would stop. The leader normally prevents that state by rejecting appends earlier (`volume.rs`).
 //!
 //! The log preallocates zero-filled segments, so a broker detects the shortage while at least one segment is still
 //! unused. From then on, the leader rejects client writes. After an election timeout it transfers leadership to a
@@ -26,7 +26,9 @@
 //! the leader may have rejected keep-alives.
 
 use raft::eraftpb::{Message, MessageType};
-use sequor_protocol::{BrokerId, ChangeTopicRequest, Rejection, SegmentResourceKind, TopicChange};
+use sequor_protocol::{
+    BrokerId, ChangeTopicRequest, Rejection, SegmentResourceKind, SpacePressure, TopicChange,
+};
 use sequor_state::{
     cluster::members::ClusterMembership,
     keys::kv::KeyWrite,
@@ -38,7 +40,8 @@ use sequor_wal::{PreallocateResult, PreallocateTask};
 use super::{
     Replica,
     disk_stall::{EXPIRY_GRACE_US, is_heartbeat_response},
-    peer_disks::LogShortage,
+    peer_disks::{DiskReport, LogShortage},
+    volume::VolumeSample,
 };
 use crate::core::time::MonotonicTime;
 
@@ -48,6 +51,9 @@ const FOLLOWER_PAGE_CACHE_BYTES: u64 = 8 << 20;
 
 /// Interval at which a broker with a full disk retries preallocating a segment, in microseconds.
 const PREALLOCATE_RETRY_US: u64 = 1_000_000;
+
+/// A transaction that writes more bytes to the values of users' keys is rejected together with the appends.
+const SMALL_VALUES_BYTES_MAX: u64 = 1024;
 
 /// Converts a resource of the WAL to its wire protocol equivalent.
 #[must_use]
@@ -114,14 +120,17 @@ impl Replica {
     /// Adds this broker's shortage to a response to the leader.
     pub(super) fn attach_log_shortage(&self, message: &mut Message) {
         if carries_log_shortage(message) {
-            message.reject_hint = self.local_log_shortage().map_or(0, LogShortage::encode);
+            message.reject_hint = self
+                .local_log_shortage()
+                .map_or(DiskReport::Space(self.volume.report), DiskReport::Exhausted)
+                .encode();
         }
     }
 
     /// Records the shortage in a follower's response, and removes it from the message.
     pub(super) fn record_peer_shortage(&mut self, peer: BrokerId, message: &mut Message) {
         if carries_log_shortage(message) {
-            self.peer_disks.record(peer, LogShortage::decode(std::mem::take(&mut message.reject_hint)));
+            self.peer_disks.record(peer, DiskReport::decode(std::mem::take(&mut message.reject_hint)));
         }
     }
 
@@ -137,11 +146,20 @@ impl Replica {
         }
 
         let is_reachable = |id| self.replication_lag(now, id).is_some();
-        let shortage = self.peer_disks.quorum_disk_shortage(members.voters(), is_reachable);
-        if self.disk_full_since.is_some_and(|since| now.micros_since(since) >= self.election_timeout_us()) {
+        let (peer_space, shortage) = self.peer_disks.summarize(members.voters(), is_reachable);
+        let has_lasted = |since| now.micros_since(since) >= self.election_timeout_us();
+        let is_full = self.disk_full_since.is_some_and(has_lasted);
+        if is_full || self.volume.rejecting_since.is_some_and(has_lasted) {
+            // Backpressure passes, and reaches equal volumes one after the other.
+            let is_permanent = self.volume.report.pressure == SpacePressure::Full;
+            let pressure_max = if is_permanent { SpacePressure::Short } else { SpacePressure::Normal };
+            let has_space = |id| {
+                self.peer_disks.pressure(id) <= pressure_max
+                    || is_full && self.peer_disks.shortage(id).is_none()
+            };
             // A follower with a match index has reported its space to this leader.
             let peers = members.voters().filter(|id| *id != self.id && self.match_index(*id) > 0);
-            let with_space = peers.filter(|id| is_reachable(*id) && self.peer_disks.has_space(*id));
+            let with_space = peers.filter(|id| is_reachable(*id) && has_space(*id));
             let with_space: Vec<u64> = with_space.map(|id| id.0).collect();
             self.node.transfer_leadership_to_any(&with_space);
         }
@@ -150,6 +168,31 @@ impl Replica {
             self.defer_session_expiry(now + EXPIRY_GRACE_US);
         }
         self.quorum_disk_shortage = shortage;
+        self.peer_space = peer_space;
+    }
+
+    pub(in crate::core) fn update_volume(
+        &mut self,
+        now: MonotonicTime,
+        sample: VolumeSample,
+    ) -> SpacePressure {
+        let mut volume = std::mem::take(&mut self.volume);
+        volume.update(now, self.log(), sample);
+        self.volume = volume;
+        self.volume.report.pressure
+    }
+
+    /// Returns whether this broker or one of its followers is short of space.
+    pub(in crate::core) fn is_space_short(&self) -> bool {
+        self.exhausted_resource().is_some()
+            || self.volume.report.pressure.max(self.peer_space.worst.pressure) >= SpacePressure::Short
+    }
+
+    /// Returns the rejection for appends, if this broker or every quorum has no space for them.
+    pub(in crate::core) fn append_rejection(&self) -> Option<Rejection> {
+        let pressure = self.volume.report.pressure.max(self.peer_space.quorum_pressure);
+        (pressure >= SpacePressure::Backpressure)
+            .then_some(Rejection::DiskFull { is_temporary: pressure == SpacePressure::Backpressure })
     }
 
     /// Returns the resource whose exhaustion prevents the log from growing, if any.
@@ -212,8 +255,12 @@ impl Replica {
             operation,
             Operation::Trim(_)
                 | Operation::Retain(_)
+                | Operation::SetRetentionRule(_)
                 | Operation::ChangeTopic(ChangeTopicRequest {
-                    change: TopicChange::SetRetention(..) | TopicChange::Trim(..) | TopicChange::Delete(_),
+                    change: TopicChange::SetRetention(..)
+                        | TopicChange::ExtendRetention(..)
+                        | TopicChange::Trim(..)
+                        | TopicChange::Delete(_),
                     ..
                 })
         );
@@ -227,6 +274,14 @@ impl Replica {
         let may_use_reserve =
             is_essential && self.has_spare_segment() || frees_space && self.usable_reserve_bytes() > 0;
         let shortage = self.disk_full_rejection().filter(|_| !may_use_reserve);
+        let shortage = shortage.or_else(|| {
+            let rejection = self.append_rejection().filter(|_| adds_retained_data(evaluation))?;
+            let bytes = (operation.encoded_bytes_max() as u64).max(self.log().settings().alignment.into());
+            let has_credit = rejection == Rejection::DiskFull { is_temporary: true }
+                && !matches!(evaluation, EvaluationResult::Reject(_))
+                && self.volume.try_charge_append(bytes);
+            (!has_credit).then_some(rejection)
+        });
         shortage.or_else(|| self.is_disk_stalled().then_some(Rejection::Unavailable))
     }
 
@@ -236,10 +291,14 @@ impl Replica {
             && (self.local_or_quorum_shortage().is_none() || self.usable_reserve_bytes() > 0)
     }
 
-    /// Returns how many bytes one relocation may write on a full disk. It is at most half a segment, because the
+    /// Returns how many bytes one relocation may write. On a full disk, it is at most half a segment, because the
     /// followers have their segment boundaries elsewhere, and may free a segment only after the next relocation.
     pub(in crate::core) fn relocation_budget_bytes(&self) -> u64 {
-        (self.usable_reserve_bytes() * 3 / 4).min(self.log().settings().segment_bytes / 2)
+        let half_segment = self.log().settings().segment_bytes / 2;
+        if self.local_or_quorum_shortage().is_some() {
+            return (self.usable_reserve_bytes() * 3 / 4).min(half_segment);
+        }
+        self.volume.report.relocation_bytes_max.min(self.peer_space.worst.relocation_bytes_max)
     }
 
     /// Returns the preallocated bytes, without a sixteenth of a segment for elections and no-op entries.
@@ -261,6 +320,28 @@ impl Replica {
 fn carries_log_shortage(message: &Message) -> bool {
     is_heartbeat_response(message)
         || message.get_msg_type() == MessageType::MsgAppendResponse && !message.reject
+}
+
+/// Returns whether a write has records, or users' keys that are large or new and without a lease, or
+/// may follow a rejected one.
+fn adds_retained_data(evaluation: &EvaluationResult) -> bool {
+    let user_bytes = |write: &KeyWrite| match write {
+        KeyWrite::Put { key, .. } if key.starts_with(b"\0") => 0,
+        KeyWrite::Put { version: 1, lease: None, .. } => SMALL_VALUES_BYTES_MAX + 1,
+        KeyWrite::Put { bytes, .. } => u64::from(*bytes),
+        KeyWrite::Delete { .. } => 0,
+    };
+    let adds_data = |effect: &EntryEffect| match effect {
+        EntryEffect::Commit(commit) => {
+            commit.op.key_writes.iter().map(user_bytes).sum::<u64>() > SMALL_VALUES_BYTES_MAX
+        }
+        _ => matches!(effect, EntryEffect::Append(_) | EntryEffect::StageBatch(_)),
+    };
+    match evaluation {
+        EvaluationResult::Write(effect) => adds_data(effect),
+        EvaluationResult::Commit(effects, _) => effects.iter().any(adds_data),
+        _ => matches!(evaluation, EvaluationResult::Reject(Rejection::SequenceGap { .. })),
+    }
 }
 
 /// Returns whether a transaction only deletes keys or staged records, or removes a fence. The latter has to write one

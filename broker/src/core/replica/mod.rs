@@ -34,6 +34,7 @@ mod raft_node;
 mod raft_storage;
 mod round_trips;
 mod snapshot_catch_up;
+pub(super) mod volume;
 mod wall_clock;
 
 use std::{
@@ -112,6 +113,9 @@ pub(super) struct Replica {
     peer_disks: peer_disks::PeerDisks,
     /// The shortage of a follower without which this leader cannot commit.
     quorum_disk_shortage: Option<peer_disks::LogShortage>,
+    pub(in crate::core) volume: volume::Volume,
+    /// The space of the followers that this leader reaches.
+    peer_space: peer_disks::PeerSpace,
     /// The size of this leader's log in bytes, if it is trimmed, and 0 otherwise. Heartbeats carry it.
     log_bytes_if_trimmed: u64,
     /// When this broker's disk became full, if it is full.
@@ -183,6 +187,8 @@ impl Replica {
             peer_disk_stall_times: BTreeMap::new(),
             peer_disks: peer_disks::PeerDisks::default(),
             quorum_disk_shortage: None,
+            volume: volume::Volume::default(),
+            peer_space: peer_disks::PeerSpace::default(),
             log_bytes_if_trimmed: 0,
             disk_full_since: None,
             checkpoint_shortage: None,

@@ -73,6 +73,7 @@ pub(super) fn render(monitor_state: &MonitorState) -> String {
 
     if let Some(snapshot) = monitor_state.snapshot() {
         families.add_raft_metrics(&snapshot);
+        families.add_space_metrics(&snapshot);
         families.add_upgrade_metrics(&snapshot);
         families.add_backup_metrics(&snapshot.state_and_log_time.0);
         families.add_state_metrics(&snapshot);
@@ -229,6 +230,7 @@ impl MetricsBuilder {
         );
         let mut usage = snapshot.state_and_log_time.0.resource_usage();
         usage.push(snapshot.checkpoint_size_usage.clone());
+        usage.extend(snapshot.memory_usage.clone());
 
         let all = |value: fn(&ResourceUsage) -> u64| {
             let label = |usage: &ResourceUsage| {
@@ -242,6 +244,7 @@ impl MetricsBuilder {
                     LimitedResourceKind::IdempotencyKeys => "idempotency_keys",
                     LimitedResourceKind::KeyBytes => "key_bytes",
                     LimitedResourceKind::CheckpointBytes => "checkpoint_bytes",
+                    LimitedResourceKind::MemoryBytes => "memory_bytes",
                     _ => "others",
                 };
                 let client = usage.client.clone().unwrap_or_default();
@@ -259,13 +262,38 @@ impl MetricsBuilder {
         );
     }
 
+    fn add_space_metrics(&mut self, snapshot: &StatusSnapshot) {
+        self.add_counter(
+            "sequor_log_relocated_bytes_total",
+            "Bytes of live data copied to the end of the log, so that old segments can be deleted.",
+            snapshot.retention.relocated_bytes,
+        );
+
+        let Some(space) = snapshot.retention.space else { return };
+        self.add_unlabeled_gauge(
+            "sequor_log_live_bytes",
+            "Size of the retained records, values, key history and staged batches.",
+            space.live_bytes,
+        );
+        self.add_unlabeled_gauge(
+            "sequor_log_live_limit_bytes",
+            "Size of the live data above which the broker has no space for appends.",
+            space.live_bytes_max,
+        );
+        self.add_unlabeled_gauge(
+            "sequor_disk_pressure",
+            "Scarcity of disk space: 0 normal, 1 short, 2 appends wait for reclaiming, 3 full of live data.",
+            space.pressure as u64,
+        );
+    }
+
     /// Adds the metrics of the largest topics. Only the leader reports them, like those of consumer groups.
     fn add_topic_metrics(&mut self, snapshot: &StatusSnapshot) {
         if snapshot.status.role != RaftRole::Leader {
             return;
         }
 
-        let mut topics: Vec<_> = snapshot.state_and_log_time.0.topics().iter_from("").collect();
+        let mut topics: Vec<_> = snapshot.state_and_log_time.0.topics().iter_named().collect();
         topics.sort_by_key(|(_, topic)| Reverse(topic.stored_bytes()));
         topics.truncate(TOPICS_MAX);
         let mut add_gauge = |name, help, value: fn(&Topic) -> u64| {

@@ -29,7 +29,7 @@ use std::{
 };
 
 use rustix::fs::statvfs;
-use sequor_protocol::DiskSpace;
+use sequor_protocol::{DiskSpace, LimitedResourceKind, ResourceUsage};
 use tokio::{
     sync::{oneshot, watch},
     time::interval,
@@ -43,8 +43,8 @@ use super::{
     ServeError,
     host_environment::new_runtime,
     limits::{
-        APPLY_LAG_MAX, DISK_SPACE_POLL_INTERVAL, MONITOR_UPDATE_INTERVAL, THREAD_JOIN_POLL_INTERVAL,
-        THREAD_JOIN_TIMEOUT,
+        APPLY_LAG_MAX, DISK_SPACE_POLL_INTERVAL, MEMORY_POLL_INTERVAL, MONITOR_UPDATE_INTERVAL,
+        THREAD_JOIN_POLL_INTERVAL, THREAD_JOIN_TIMEOUT,
     },
     relay::RelayMetrics,
 };
@@ -59,6 +59,7 @@ pub(super) struct MonitorHandle {
     shared_state: Arc<MonitorState>,
     last_published: Option<Instant>,
     lag: ApplyLag,
+    disk_space_samples: watch::Receiver<Option<DiskSpace>>,
     /// Stops the monitor thread when it is dropped. `None` only while the monitor is being dropped.
     stop_sender: Option<oneshot::Sender<()>>,
     thread: Option<thread::JoinHandle<()>>,
@@ -77,13 +78,13 @@ impl MonitorHandle {
         let snapshot = Mutex::default();
         let not_serving_reason = Mutex::new(READING_LOG.to_owned());
         let disk_space = watch::Sender::new(None);
-        let memory_bytes = watch::Sender::new(None);
+        let memory_usage = watch::Sender::new(None);
         let shared_state = Arc::new(MonitorState {
             start_time: SystemTime::now(),
             snapshot,
             not_serving_reason,
             disk_space,
-            memory_bytes,
+            memory_usage,
             relay: Arc::default(),
         });
 
@@ -97,7 +98,8 @@ impl MonitorHandle {
             runtime.block_on(async {
                 tokio::select! {
                     _dropped = ended => {}
-                    () = sample_disk_and_memory(&thread_shared, data) => {}
+                    () = sample_disk_space(&thread_shared, data) => {}
+                    () = sample_memory(&thread_shared) => {}
                     never = http::serve(listener, handler) => match never {},
                 }
             });
@@ -105,6 +107,7 @@ impl MonitorHandle {
 
         let thread = Some(thread.map_err(system)?);
         Ok(Self {
+            disk_space_samples: shared_state.disk_space.subscribe(),
             shared_state,
             last_published: None,
             lag: ApplyLag::default(),
@@ -131,9 +134,14 @@ impl MonitorHandle {
         self.last_published.is_none_or(|published| published.elapsed() >= MONITOR_UPDATE_INTERVAL)
     }
 
-    /// Returns the last sampled disk space, and the process's memory usage in bytes.
-    pub(super) fn disk_and_memory_usage(&self) -> (Option<DiskSpace>, Option<u64>) {
-        (*self.shared_state.disk_space.borrow(), *self.shared_state.memory_bytes.borrow())
+    /// Returns the disk space if it has been sampled since the last call.
+    pub(super) fn take_disk_space_sample(&mut self) -> Option<DiskSpace> {
+        self.disk_space_samples.has_changed().ok()?.then(|| *self.disk_space_samples.borrow_and_update())?
+    }
+
+    /// Returns the last sampled disk space, and the process's memory usage with its limit.
+    pub(super) fn disk_and_memory_usage(&self) -> (Option<DiskSpace>, Option<ResourceUsage>) {
+        (*self.shared_state.disk_space.borrow(), self.shared_state.memory_usage.borrow().clone())
     }
 
     /// Publishes a status snapshot, unless a reader currently holds the lock.
@@ -210,7 +218,7 @@ fn route(path: &str, shared_state: &MonitorState) -> HttpResponse {
     }
 }
 
-async fn sample_disk_and_memory(shared_state: &MonitorState, data: PathBuf) {
+async fn sample_disk_space(shared_state: &MonitorState, data: PathBuf) {
     let mut ticks = interval(DISK_SPACE_POLL_INTERVAL);
     loop {
         ticks.tick().await;
@@ -220,7 +228,20 @@ async fn sample_disk_and_memory(shared_state: &MonitorState, data: PathBuf) {
             size: disk.f_blocks * disk.f_frsize,
         });
         shared_state.disk_space.send_replace(disk_space);
-        shared_state.memory_bytes.send_replace(platform::anonymous_memory_bytes());
+    }
+}
+
+async fn sample_memory(shared_state: &MonitorState) {
+    let mut ticks = interval(MEMORY_POLL_INTERVAL);
+    loop {
+        ticks.tick().await;
+        let memory = platform::anonymous_memory_bytes().zip(platform::memory_limit_bytes());
+        shared_state.memory_usage.send_replace(memory.map(|(count, limit)| ResourceUsage {
+            of: LimitedResourceKind::MemoryBytes,
+            client: None,
+            count,
+            limit,
+        }));
     }
 }
 

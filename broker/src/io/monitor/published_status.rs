@@ -35,6 +35,7 @@ pub(in crate::io) struct StatusSnapshot {
     pub(in crate::io) panic_counts: Vec<OperationPanicCount>,
     pub(in crate::io) is_checkpoint_failing: bool,
     pub(in crate::io) checkpoint_size_usage: ResourceUsage,
+    pub(in crate::io) memory_usage: Option<ResourceUsage>,
     pub(in crate::io) retention: RetentionStatus,
     /// The applied state, and the log time in milliseconds.
     pub(in crate::io) state_and_log_time: (StateMachine, u64),
@@ -67,7 +68,7 @@ pub(super) struct MonitorState {
     /// The activity to report while the broker is not serving.
     pub(super) not_serving_reason: Mutex<String>,
     pub(super) disk_space: watch::Sender<Option<DiskSpace>>,
-    pub(super) memory_bytes: watch::Sender<Option<u64>>,
+    pub(super) memory_usage: watch::Sender<Option<ResourceUsage>>,
     pub(super) relay: Arc<RelayMetrics>,
 }
 

@@ -43,8 +43,8 @@ use crate::{
 /// A checkpoint is due after this many bytes of log, regardless of the number of entries, because startup reads the log
 /// after the checkpoint.
 const CHECKPOINT_INTERVAL_BYTES: u64 = 256 << 20;
-/// With `keep_bytes`, a checkpoint is due after that size divided by this, or after a segment if that is larger. A
-/// trimmed segment stays for two checkpoints, and for two more if it needs a relocation.
+/// A checkpoint is due after the size of the window divided by this, or after a segment if that is larger. A
+/// segment before the window stays for three checkpoints.
 const CHECKPOINTS_PER_WINDOW: u64 = 16;
 /// Between two checkpoints, the log must grow by this multiple of the last checkpoint's size, so that a large state is
 /// written less often.
@@ -64,7 +64,6 @@ const RESERVE_STEP_BYTES: u64 = 1 << 20;
 #[derive(Debug)]
 pub(in crate::io) struct Checkpointer {
     worker: WorkerThread<CheckpointTask>,
-    on_failure: DiskFailurePolicy,
     disk: Arc<dyn Disk>,
     interval_entries: u64,
     checkpoint_bytes_max: u64,
@@ -113,8 +112,6 @@ pub(in crate::io) struct CheckpointSchedule {
     pub(in crate::io) disk: Arc<dyn Disk>,
     pub(in crate::io) interval_entries: u64,
     pub(in crate::io) checkpoint_bytes_max: u64,
-    /// Whether `keep_bytes` is set. Checkpoints then cannot wait for an idle CPU, because the log grows meanwhile.
-    pub(in crate::io) has_size_based_retention: bool,
     pub(in crate::io) newest_checkpoint_index: Index,
     pub(in crate::io) newest_checkpoint_bytes: u64,
     pub(in crate::io) newest_checkpoint_feature_level: u16,
@@ -128,8 +125,7 @@ impl Checkpointer {
         on_failure: DiskFailurePolicy,
     ) -> io::Result<Self> {
         Ok(Self {
-            worker: WorkerThread::start_with_priority(on_failure, schedule.has_size_based_retention)?,
-            on_failure,
+            worker: WorkerThread::start(on_failure)?,
             disk: schedule.disk,
             interval_entries: schedule.interval_entries,
             checkpoint_bytes_max: schedule.checkpoint_bytes_max,
@@ -169,8 +165,7 @@ impl Checkpointer {
 
     /// Returns after how many bytes of log the next checkpoint is due.
     fn interval_log_bytes(&self, core: &BrokerCore) -> u64 {
-        let of_window =
-            core.retention_policy().keep_bytes.map_or(u64::MAX, |bytes| bytes / CHECKPOINTS_PER_WINDOW);
+        let of_window = core.window_bytes_max().map_or(u64::MAX, |bytes| bytes / CHECKPOINTS_PER_WINDOW);
         let interval = of_window.max(core.log().settings().segment_bytes).min(CHECKPOINT_INTERVAL_BYTES);
         interval.max(self.checkpoint_sizes_bytes[0] * LOG_TO_CHECKPOINT_SIZE_RATIO)
     }
@@ -206,10 +201,9 @@ impl Checkpointer {
         }
 
         if let Some((started, priority)) = &self.in_progress {
-            // A throttled checkpoint must not let the log outgrow its size limit.
-            let is_overtaken = core.retention_policy().keep_bytes.is_some()
-                && core.log().counters().synced_block_bytes
-                    >= started.log_bytes + self.interval_log_bytes(core);
+            // A throttled checkpoint must not let the log outgrow its window.
+            let is_overtaken =
+                core.log().counters().synced_block_bytes >= started.log_bytes + self.interval_log_bytes(core);
             priority.set_high(is_overtaken || self.is_checkpoint_urgent(core));
         }
 
@@ -325,10 +319,6 @@ impl Checkpointer {
             return;
         }
         let Some(task) = self.start_checkpoint(broker.now(), &mut broker.core()) else { return };
-
-        // The checkpoint thread has the lowest CPU priority, and a busy machine would delay the shutdown.
-        let Ok(worker) = WorkerThread::start_with_priority(self.on_failure, true) else { return };
-        self.worker = worker;
         self.worker.submit(task);
         self.is_worker_busy = true;
         self.wait_for_worker(broker).await;
@@ -401,7 +391,8 @@ enum CheckpointOutcome {
 impl BlockingTask for CheckpointTask {
     type Output = CheckpointOutcome;
     const THREAD_NAME: &'static str = "sequor-checkpoint";
-    const IS_LATENCY_SENSITIVE: bool = false;
+    // Checkpoints cannot wait for an idle CPU, because the log grows meanwhile.
+    const IS_LATENCY_SENSITIVE: bool = true;
 
     fn execute(&self) -> Result<CheckpointOutcome, SyncError> {
         let (state, disk, priority, first) = match self {

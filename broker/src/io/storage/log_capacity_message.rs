@@ -6,7 +6,6 @@
 use std::path::Path;
 
 use rustix::fs::{StatVfs, statvfs};
-use sequor_protocol::SegmentResourceKind;
 use sequor_wal::disk::resource_limits::RemainingOsResources;
 
 use crate::{config::Config, core::to_protocol_resource};
@@ -28,8 +27,7 @@ pub(in crate::io) fn report_log_capacity(config: &Config) {
         ),
         _ => tracing::info!(
             free_gib = free_bytes / GIB,
-            "the log can grow until {}",
-            SegmentResourceKind::Disk.exhaustion_message()
+            "the retained data can fill about three quarters of the volume; then appends are rejected"
         ),
     }
 }

@@ -109,11 +109,13 @@ pub(in crate::io) async fn fetch_checkpoint(
     let mut frames = send_request(connection, request, REPAIR_STATE_BYTES_MAX).await?.into_iter();
     let Some(head) = frames.next() else { return Ok(None) };
     let CheckpointHeader { index, before } = postcard::from_bytes(&head).map_err(invalid_data_error)?;
-    let content: Vec<Bytes> = frames.collect();
+    // Each frame is freed as soon as it is copied.
+    let mut content = Vec::with_capacity(frames.as_slice().iter().map(Bytes::len).sum());
+    frames.for_each(|frame| content.extend_from_slice(&frame));
     Ok(Some(Snapshot {
         last_index: index,
         prev_entry: entry_id_from_tuple(before),
-        checkpoint_data: content.concat().into(),
+        checkpoint_data: content.into(),
     }))
 }
 
@@ -212,6 +214,8 @@ async fn serve_request(
                 send.write_all_chunks(&mut with_length_prefix(vec![head])).await?;
                 while !rest.is_empty() {
                     let chunk = rest.split_to(rest.len().min(CHUNK_BYTES));
+                    // The file is mapped, and the event loop must not wait for a page fault.
+                    let chunk = spawn_blocking(move || Bytes::copy_from_slice(&chunk)).await?;
                     send.write_all_chunks(&mut with_length_prefix(vec![chunk])).await?;
                 }
             }

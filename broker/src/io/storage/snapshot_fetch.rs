@@ -251,7 +251,7 @@ impl Repairer {
                 tracing::error!(
                     target: LOG_TARGET,
                     retry_s = SNAPSHOT_DISK_FULL_BACKOFF.as_secs(),
-                    "the snapshot does not fit on this broker's disk: enlarge the disk, or trim the log"
+                    "the snapshot does not fit on this broker's disk: enlarge the disk, or retain less data"
                 );
                 sleep(SNAPSHOT_DISK_FULL_BACKOFF).await;
                 step = SnapshotInstallStep::Unusable("its snapshot did not fit on the disk".into());

@@ -16,14 +16,18 @@
 //!
 //! Staged records are counted when they are staged, and added at their commit (`staging/filter_counts.rs`).
 
-use std::{collections::BTreeSet, ops::Bound, sync::Arc};
+use std::{
+    collections::BTreeMap,
+    ops::{Bound, Range},
+    sync::Arc,
+};
 
 use bytes::Bytes;
 use imbl::{OrdMap, OrdSet};
 use sequor_injected_bugs::inject_bug;
 use sequor_protocol::{
     BatchPosition, ConsumerGroupState, FilterSet, GroupLag, InitialBacklogCount, KeyRange, Offset,
-    RecordFilter, Rejection, Revision, TopicPosition,
+    RecordFilter, Rejection, Revision, TopicId, TopicPosition, TopicPrefix, TransactionId,
     batch::Batch,
     parent_or_own_name,
     stored::{KeyKind, Namespace, StoredValue as _, kinds},
@@ -37,8 +41,8 @@ use crate::{
         kv::{KeyWrite, KvView},
     },
     staging::{
-        filter_counts::{FilterCounts, depends_on_records},
-        table::Part,
+        filter_counts::{COUNTS_MAX, FilterCounts, MatchCount, depends_on_records},
+        table::PartId,
     },
     state_hash::StateHash,
     state_machine::StateMachine,
@@ -48,6 +52,8 @@ use crate::{
 const GROUP_BYTES_MAX: usize = 72 << 10;
 /// Maximum length in bytes of a name in a tracked filter. The feature level fixes it, unlike the limits of requests.
 const FILTER_NAME_BYTES_MAX: usize = 255;
+/// Maximum number of removals that one listing of groups visits. Beyond it, clients read the log to rule out a loss.
+const VISITED_REMOVALS_MAX: usize = 1 << 13;
 /// Marks a `revision_at_reset` that is no revision, but stands for a commit whose records could not be counted.
 const RECOUNT_FLAG: u64 = 1 << 63;
 
@@ -96,6 +102,8 @@ pub(crate) struct GroupProgress {
     /// offset of its topic, or of the log, at that time.
     revision_at_reset: Revision,
     end_offset_at_reset: Offset,
+    /// A lower bound for the offsets of the initial backlog. The position of an idle group can be much older.
+    backlog_start: Offset,
     /// The number of matching records that were already in the log at the last reset, once a client has counted them.
     initial_backlog: Option<InitialBacklogCount>,
     /// Number of records in the filter's counter that the group has processed or skips.
@@ -105,6 +113,15 @@ pub(crate) struct GroupProgress {
     /// Log time in milliseconds when the group last processed a record, or when a record arrived while it was caught
     /// up.
     lagging_since_ms: u64,
+}
+
+/// What the commit of a staged transaction adds to each filter, by the filter's index.
+#[derive(Debug, Default)]
+pub(crate) struct TransactionMatches {
+    /// The positions in these counts are offsets.
+    counted: BTreeMap<usize, MatchCount>,
+    /// The offsets among which an unknown number of further records match.
+    uncounted: BTreeMap<usize, Range<Offset>>,
 }
 
 /// The groups and the filter counters, as stored in a checkpoint.
@@ -126,10 +143,21 @@ impl TrackedGroup {
         StateHash::of_numbers([self.group_hash.0, StateHash::of_value(&self.progress).0])
     }
 
+    /// Returns a lower bound for the offsets of the unprocessed records, or `None` if there are none.
+    fn first_unprocessed(&self) -> Option<Offset> {
+        let GroupProgress { first_unprocessed, initial_backlog, backlog_start, .. } = self.progress;
+        let first = match self.remaining_initial_backlog() {
+            0 => first_unprocessed?,
+            _ => initial_backlog.map_or(backlog_start, |counted| counted.first_unprocessed),
+        };
+        Some(first.max(self.group.position))
+    }
+
     /// Returns how many records that were already in the log at the last offset reset are still unprocessed, or an
     /// upper bound if no client has counted them.
     fn remaining_initial_backlog(&self) -> u64 {
-        let upper_bound = self.progress.end_offset_at_reset.0.saturating_sub(self.group.position.0);
+        let start = self.group.position.max(self.progress.backlog_start);
+        let upper_bound = self.progress.end_offset_at_reset.0.saturating_sub(start.0);
         let left =
             |counted: InitialBacklogCount| counted.records.saturating_sub(self.group.processed.earlier);
         self.progress.initial_backlog.map_or(upper_bound, left).min(upper_bound)
@@ -277,11 +305,12 @@ impl ConsumerGroupTable {
     }
 
     /// Applies a transaction's writes to the keys of groups. `end_of` returns the end offset of a topic, or of the log,
-    /// before the transaction's records.
+    /// before the transaction's records. No record is removed from the log offset `removed_end` on.
     pub(crate) fn apply_commit(
         &mut self,
         commit: &Commit,
         end_of: impl Fn(Option<&str>) -> Offset,
+        removed_end: Offset,
         now_ms: u64,
     ) {
         let mut values = &commit.concatenated_values[..];
@@ -301,7 +330,12 @@ impl ConsumerGroupTable {
                         let placed = commit.base_revision.plus(1);
                         if let Some(group) = group {
                             let end = end_of(group.filter.topic.as_deref());
-                            self.apply_group_write(group, *version == 1, placed, end, now_ms);
+                            // A new group has not appended any output records yet, so it has none to skip.
+                            let is_backlog_dense = group.reads_every_offset()
+                                || *version == 1
+                                    && group.filter.matches_all()
+                                    && group.position >= removed_end;
+                            self.apply_group_write(group, is_backlog_dense, placed, end, now_ms);
                         }
                     } else if let Some((name, [])) = kinds::GROUP_BACKLOG.parse(key) {
                         self.apply_backlog_count(kinds::GROUP_OFFSET.key(name), value);
@@ -323,7 +357,7 @@ impl ConsumerGroupTable {
     fn apply_group_write(
         &mut self,
         group: ConsumerGroupState,
-        is_new: bool,
+        is_backlog_dense: bool,
         reset_revision: Revision,
         end_offset_at_reset: Offset,
         now_ms: u64,
@@ -337,8 +371,11 @@ impl ConsumerGroupTable {
 
         let before =
             self.groups_by_key.get(&key).filter(|it| !group.is_reset && it.group.position <= group.position);
-        let needs_recount =
-            group.position < end && before.is_some_and(|it| it.passes_uncounted_backlog(group.position));
+        // The counts include the removed records that the group now skips, and their number is unknown.
+        let needs_recount = before.is_some_and(|it| {
+            it.group.last_skipped_removal != group.last_skipped_removal
+                || group.position < end && it.passes_uncounted_backlog(group.position)
+        });
         let progress = if let Some(tracked @ TrackedGroup { group: before, progress, .. }) = before {
             let (passed, initial_backlog) = tracked.split_progress(&group);
             // The group may also have moved past trimmed records, which it does not count as processed.
@@ -354,17 +391,16 @@ impl ConsumerGroupTable {
                 ..*progress
             }
         } else {
-            // A new group has not appended any output records yet, so it has none to skip.
             let all = InitialBacklogCount {
                 reset_revision,
                 records: end_offset_at_reset.0.saturating_sub(group.position.0),
                 first_unprocessed: group.position,
             };
-            let is_counted = group.reads_every_offset() || (is_new && group.filter.matches_all());
-            let initial_backlog = is_counted.then_some(all);
+            let initial_backlog = is_backlog_dense.then_some(all);
             GroupProgress {
                 revision_at_reset: reset_revision,
                 end_offset_at_reset,
+                backlog_start: group.position,
                 initial_backlog,
                 processed_record_count: records,
                 first_unprocessed: None,
@@ -374,7 +410,7 @@ impl ConsumerGroupTable {
 
         let tracked = TrackedGroup::new(group, progress);
         if needs_recount {
-            self.extend_initial_backlog(key, tracked, end_offset_at_reset, now_ms);
+            self.extend_initial_backlog(key, tracked, end_offset_at_reset..end_offset_at_reset, now_ms);
         } else {
             self.put(key, tracked);
         }
@@ -416,6 +452,7 @@ impl ConsumerGroupTable {
         &self,
         producer: &str,
         batch: &Batch,
+        (_, earlier_parts): PartId,
         earlier: u64,
         counted: Option<&FilterCounts>,
     ) -> FilterCounts {
@@ -423,12 +460,14 @@ impl ConsumerGroupTable {
         let mut indexes = filter_set.filters_for_source(producer, batch.topic());
         cpu_cost::charge_units(indexes.len() as u64);
         indexes.retain(|index| depends_on_records(&filters[*index]));
-        let Some(Ok(batch)) = (!indexes.is_empty()).then(|| batch.decompressed()) else {
+        let is_counted = !indexes.is_empty() && earlier_parts as usize * indexes.len() <= COUNTS_MAX;
+        let Some(Ok(batch)) = is_counted.then(|| batch.decompressed()) else {
             return FilterCounts::uninspected();
         };
 
         let offset = Offset(earlier);
-        let topic = batch.topic().map(|_| TopicPosition { offset, ..TopicPosition::default() });
+        let topic =
+            TopicPosition { id: TopicId(batch.topic().is_some().into()), offset, ..TopicPosition::default() };
         let matches =
             filter_set.match_batch(producer, &batch, &BatchPosition { offset, previous: None, topic });
         matches.values().for_each(|matched| cpu_cost::charge_units(matched.offsets.len() as u64 / 4));
@@ -440,59 +479,95 @@ impl ConsumerGroupTable {
         }
     }
 
-    /// Counts a part of a staged transaction that is committed at this position.
-    pub(crate) fn apply_staged_part(
-        &mut self,
-        producer: &str,
-        topic: Option<&str>,
-        part: &Part,
-        position: &BatchPosition,
-        now_ms: u64,
-    ) {
-        let filter_set = Arc::clone(&self.filter_set);
-        let first_offset = |filter: &RecordFilter| {
-            filter.topic.as_ref().and(position.topic_offset()).unwrap_or(position.offset)
-        };
-        let mut uncounted = BTreeSet::new();
-        for index in filter_set.0.filters_for_source(producer, topic) {
-            cpu_cost::charge_units(2);
-            let filter = &*filter_set.1[index];
-            let first = first_offset(filter);
-            let hash = self.counters_by_filter[filter].filter_hash;
-            match part.filter_counts.count_at_commit(filter, hash, first, part.record_count) {
-                None => _ = uncounted.insert(filter),
-                Some(count) if count.record_count == 0 => {}
-                Some(count) => {
-                    let own_output = count.own_output_by_group.iter().map(|(group, all)| (&group[..], *all));
-                    let first_for = |group: &ConsumerGroupState| {
-                        let skipped = group.skipped_provenance().map_or(0, |name| count.own_output_of(name));
-                        (skipped < count.record_count).then(|| first.plus(count.first_position))
-                    };
-                    let matched = (count.record_count, first.plus(count.end_position));
-                    self.add_matches(filter, matched, own_output, first_for, now_ms);
+    /// Sums up the counts of a staged transaction whose records are placed next.
+    pub(crate) fn match_transaction(&self, id: TransactionId, state: &StateMachine) -> TransactionMatches {
+        let (filter_set, filters) = &*self.filter_set;
+        let mut matches = TransactionMatches::default();
+        let mut log_end = state.end_offset;
+        let mut topic_ends = BTreeMap::new();
+        let mut visited_pairs = 0;
+        // Beyond the limit, a filter leaves this set at its next match, so that it is visited only once more.
+        let mut remaining_filters: Option<FilterSet> = None;
+        for part in state.staging.parts_of(id) {
+            let producer = state.producers.filter_name(part.source.producer);
+            let topic = part.source.topic.and_then(|id| state.topics.name_of(id));
+            let topic_end = topic_ends.entry(topic).or_insert_with(|| state.readable_offsets(topic).end);
+            if visited_pairs > COUNTS_MAX && remaining_filters.is_none() {
+                cpu_cost::charge_units(filters.len() as u64);
+                remaining_filters = Some(FilterSet::new(filters.iter().map(|filter| &**filter)));
+            }
+
+            for index in remaining_filters.as_ref().unwrap_or(filter_set).filters_for_source(&producer, topic)
+            {
+                cpu_cost::charge_units(1);
+                visited_pairs += 1;
+                let filter = &*filters[index];
+                let first = if filter.topic.is_some() { *topic_end } else { log_end };
+                let count = if let Some(remaining) = &mut remaining_filters {
+                    remaining.remove(index, filter);
+                    None
+                } else {
+                    let hash = self.counters_by_filter[filter].filter_hash;
+                    part.filter_counts.count_at_commit(filter, hash, first, part.record_count)
+                };
+                match count {
+                    None => _ = matches.uncounted.entry(index).or_insert(first..first),
+                    Some(count) if count.record_count == 0 => {}
+                    Some(count) => matches.counted.entry(index).or_default().add(count.placed_at(first)),
                 }
             }
+            *topic_end = topic_end.plus(part.record_count);
+            log_end = log_end.plus(part.record_count);
         }
 
+        for (index, offsets) in &mut matches.uncounted {
+            offsets.end = filters[*index].topic.as_deref().map_or(log_end, |name| topic_ends[&Some(name)]);
+        }
+        matches
+    }
+
+    /// Adds the result of [`Self::match_transaction`] to the groups.
+    pub(crate) fn apply_transaction(&mut self, matches: TransactionMatches, now_ms: u64) {
+        let filter_set = Arc::clone(&self.filter_set);
+        for (index, count) in matches.counted {
+            let own_output = count.own_output_by_group.iter().map(|(group, all)| (&group[..], *all));
+            let first_for = |group: &ConsumerGroupState| {
+                let skipped = group.skipped_provenance().map_or(0, |name| count.own_output_of(name));
+                (skipped < count.record_count).then_some(Offset(count.first_position))
+            };
+            let matched = (count.record_count, Offset(count.end_position));
+            self.add_matches(&filter_set.1[index], matched, own_output, first_for, now_ms);
+        }
+
+        let uncounted: BTreeMap<_, _> =
+            matches.uncounted.into_iter().map(|(index, offsets)| (&*filter_set.1[index], offsets)).collect();
         if !uncounted.is_empty() {
             cpu_cost::charge_units(self.groups_by_key.len() as u64);
             for (key, tracked) in self.groups_by_key.clone() {
-                if uncounted.contains(&tracked.group.filter) {
-                    let end = first_offset(&tracked.group.filter).plus(part.record_count);
-                    self.extend_initial_backlog(key, tracked, end, now_ms);
+                if let Some(offsets) = uncounted.get(&tracked.group.filter).cloned() {
+                    self.extend_initial_backlog(key, tracked, offsets, now_ms);
                 }
             }
         }
     }
 
-    /// Makes all records before `end` a part of the group's initial backlog. Its lag is an upper bound until a client
-    /// has counted them.
-    fn extend_initial_backlog(&mut self, key: Bytes, mut tracked: TrackedGroup, end: Offset, now_ms: u64) {
-        let is_lagging =
-            tracked.progress.first_unprocessed.is_some() || tracked.remaining_initial_backlog() > 0;
+    /// Makes the unprocessed records and those at the `added` offsets the group's initial backlog. Its lag is an upper
+    /// bound until a client has counted them.
+    fn extend_initial_backlog(
+        &mut self,
+        key: Bytes,
+        mut tracked: TrackedGroup,
+        added: Range<Offset>,
+        now_ms: u64,
+    ) {
+        let first_unprocessed = tracked.first_unprocessed();
+        let is_lagging = first_unprocessed.is_some();
+        // The sum grows with each extension, so a count from before it is rejected.
+        let version = added.end.0.wrapping_add(tracked.group.last_skipped_removal.0);
         tracked.progress = GroupProgress {
-            revision_at_reset: Revision(RECOUNT_FLAG | end.0),
-            end_offset_at_reset: end,
+            revision_at_reset: Revision(RECOUNT_FLAG | version),
+            end_offset_at_reset: added.end,
+            backlog_start: first_unprocessed.map_or(added.start, |first| first.min(added.start)),
             initial_backlog: None,
             processed_record_count: self.counters_by_filter[&tracked.group.filter].matching_record_count,
             first_unprocessed: None,
@@ -549,9 +624,20 @@ impl ConsumerGroupTable {
         state: &StateMachine,
         now_ms: u64,
     ) -> impl Iterator<Item = GroupLag> {
-        self.groups_in_range(keys).map(move |(_, tracked)| self.lag(tracked, state, now_ms))
+        let removals = state.topics.removals();
+        let mut budget = VISITED_REMOVALS_MAX;
+        self.groups_in_range(keys).map(move |(_, tracked)| {
+            let mut lag = self.lag(tracked, state, now_ms);
+            let ConsumerGroupState { filter, last_skipped_removal, .. } = &*tracked.group;
+            if filter.topic.is_none() && lag.may_have_missed_records() {
+                lag.removed_end =
+                    removals.end_after(*last_skipped_removal, filter.topic_prefix.as_ref(), &mut budget);
+            }
+            lag
+        })
     }
 
+    /// Returns the lag of a group. For a group of several topics, `removed_end` is the bound for all topics.
     fn lag(&self, tracked: &TrackedGroup, state: &StateMachine, log_time_ms: u64) -> GroupLag {
         let TrackedGroup { group, progress, .. } = tracked;
         let kv = state.kv();
@@ -559,18 +645,17 @@ impl ConsumerGroupTable {
         let counter = &self.counters_by_filter[&group.filter];
         let earlier = tracked.remaining_initial_backlog();
         let later = counter.matching_record_count.saturating_sub(progress.processed_record_count);
-        let open = match earlier {
-            0 => progress.first_unprocessed.unwrap_or(log.end),
-            _ => progress.initial_backlog.map_or(group.position, |counted| counted.first_unprocessed),
-        };
+        let removals = state.topics.removals().upper_bound();
         let count = |kind: KeyKind, name: &str| kv.count_in_range(&kind.range_for_name(name)) as u64;
         GroupLag {
             group: (**group).clone(),
             records: earlier + later,
             is_exact: earlier == 0 || progress.initial_backlog.is_some(),
-            first_unprocessed: open.max(group.position),
-            until: if later > 0 { counter.matched_end_offset } else { progress.end_offset_at_reset },
-            first: log.start,
+            first_unprocessed: tracked.first_unprocessed().unwrap_or(log.end.max(group.position)),
+            until: self.unprocessed_end(tracked),
+            first: if group.filter.topic_prefix.is_some() { Offset(0) } else { log.start },
+            removed_end: if group.filter.topic.is_some() { log.start } else { removals.end },
+            last_removal: removals.id,
             waiting_ms: if earlier + later > 0 {
                 log_time_ms.saturating_sub(progress.lagging_since_ms)
             } else {
@@ -584,15 +669,39 @@ impl ConsumerGroupTable {
         }
     }
 
-    /// Checks that no group reads this topic or one of its subtopics.
-    pub(crate) fn check_topic_unused(&self, topic: &str) -> Result<(), Rejection> {
+    /// Returns an exclusive upper bound for the offsets of a group's unprocessed records.
+    fn unprocessed_end(&self, TrackedGroup { group, progress, .. }: &TrackedGroup) -> Offset {
+        let counter = &self.counters_by_filter[&group.filter];
+        if counter.matching_record_count > progress.processed_record_count {
+            counter.matched_end_offset
+        } else {
+            progress.end_offset_at_reset
+        }
+    }
+
+    /// Checks that no group names this topic or its subtopics, and that no other group may still need their records.
+    pub(crate) fn check_topic_unused(&self, topic: &str, state: &StateMachine) -> Result<(), Rejection> {
         inject_bug!(TopicInUseAdmitted, return Ok(()));
         cpu_cost::charge_units(self.groups_by_key.len() as u64 / 4);
-        match self
-            .groups_by_key
-            .values()
-            .find(|it| it.group.filter.topic.as_deref().map(parent_or_own_name) == Some(topic))
-        {
+        let names = state.topics.names_with_subtopics(topic);
+        let topics = || names.iter().filter_map(|name| state.topics.get(name));
+        let start =
+            topics().filter_map(|it| Some(it.oldest_extent()?.first_log_offset)).min().unwrap_or_default();
+        let end =
+            topics().filter_map(|it| Some(it.newest_extent()?.end_log_offset)).max().unwrap_or_default();
+        let needs_topic = |tracked: &&TrackedGroup| {
+            let filter = &tracked.group.filter;
+            let prefix = filter.topic_prefix.as_ref().map(|TopicPrefix { prefix }| prefix.as_str());
+            match filter.topic.as_deref().or(prefix.filter(|prefix| parent_or_own_name(prefix) != *prefix)) {
+                Some(name) => parent_or_own_name(name) == topic,
+                None => {
+                    filter.selects_topic(topic)
+                        && tracked.first_unprocessed().is_some_and(|first| first < end)
+                        && start < self.unprocessed_end(tracked)
+                }
+            }
+        };
+        match self.groups_by_key.values().find(needs_topic) {
             Some(it) => Err(Rejection::TopicInUse {
                 group: it.group.parent_or_own_name().to_owned(),
                 topic: topic.to_owned(),
@@ -656,8 +765,10 @@ fn decode_group(key: &Bytes, value: &[u8]) -> Option<ConsumerGroupState> {
     let names = [&group.filter.topic, &group.filter.producer];
     let has_short_names =
         names.into_iter().flatten().all(|name| (1..=FILTER_NAME_BYTES_MAX).contains(&name.len()));
+    let is_valid =
+        |topics: &TopicPrefix| group.filter.topic.is_none() && topics.prefix.len() <= FILTER_NAME_BYTES_MAX;
     (has_short_names
-        && group.filter.topic_prefix.is_none()
+        && group.filter.topic_prefix.as_ref().is_none_or(is_valid)
         && group.partitions.is_none()
         && group.storage_key() == key)
         .then_some(group)

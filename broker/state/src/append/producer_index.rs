@@ -39,7 +39,7 @@ impl ProducerIndex {
         (owner == producer).then_some((owner, until, last))
     }
 
-    /// Removes some of the chains that end before `first`, the first offset of the log.
+    /// Removes some of the chains that end before `first`, the first offset of the window.
     pub(crate) fn remove_trimmed(&mut self, first: Offset) {
         for _ in 0..REMOVALS_PER_ENTRY_MAX {
             let Some(&(until, producer)) =

@@ -11,7 +11,7 @@ use sequor_protocol::ProducerId;
 use serde::{Deserialize, Serialize};
 
 use super::producer_state::{EncodedProducer, ProducerEntry};
-use crate::packed_map::PackedMap;
+use crate::{packed_map::PackedMap, shared_block::CheckpointBlocks};
 
 /// The number of producers that stay unpacked. A change to any other producer rebuilds two blocks.
 const ACTIVE_MAX: usize = 4096;
@@ -162,7 +162,10 @@ impl ProducerStore {
     /// index of names does not match the producers.
     ///
     /// All producers start packed, so that the simulator's small clusters also use that representation.
-    pub(super) fn from_checkpoint(checkpoint: ProducerStoreCheckpoint, mut blocks: Bytes) -> Option<Self> {
+    pub(super) fn from_checkpoint(
+        checkpoint: ProducerStoreCheckpoint,
+        mut blocks: CheckpointBlocks,
+    ) -> Option<Self> {
         let ProducerStoreCheckpoint { active, block_lengths: [idle, ids_by_name] } = checkpoint;
         let mut store = Self {
             active: active.into_iter().map(|(id, producer)| (id, ProducerEntry::from(producer))).collect(),

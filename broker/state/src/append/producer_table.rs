@@ -34,7 +34,8 @@ use super::{
     producer_store::{ProducerStore, ProducerStoreCheckpoint},
 };
 use crate::{
-    keys::evaluated_txn::Commit, pagination::take_page, state_hash::StateHash, state_machine::StateMachine,
+    keys::evaluated_txn::Commit, pagination::take_page, shared_block::CheckpointBlocks,
+    state_hash::StateHash, state_machine::StateMachine,
 };
 
 /// The table of all producers and sessions. A clone is O(1), through structural sharing.
@@ -217,7 +218,7 @@ impl ProducerTable {
     /// Restores the table from a checkpoint. Returns `None` if it is malformed.
     pub(crate) fn from_checkpoint(
         (checkpoint, chains): ProducerTableCheckpoint,
-        blocks: Bytes,
+        blocks: CheckpointBlocks,
     ) -> Option<Self> {
         let store = ProducerStore::from_checkpoint(checkpoint, blocks)?;
         let mut state_hash = StateHash::default();

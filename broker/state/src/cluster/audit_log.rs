@@ -21,6 +21,7 @@ use crate::{
     keys::kv::KeyWrite,
     ops::{ChangeMember, ChangeStaged, ChangeTopic, Commit, EntryEffect, LoggedOp, Operation},
     state_machine::StateMachine,
+    topics::retention_change::RetentionChange,
 };
 
 /// Maximum number of changes of one request that are recorded individually.
@@ -112,14 +113,19 @@ impl StateMachine {
                 }
                 EntryEffect::ChangeTopic(LoggedOp { op: ChangeTopic { name, change }, .. }) => match change {
                     TopicChange::Create(_) | TopicChange::CreateWithSubtopics(..) => None,
-                    TopicChange::SetRetention(..) | TopicChange::AddSubtopics(..) => {
-                        Some(("topic altered", name.clone()))
+                    TopicChange::SetRetention(_, new) | TopicChange::ExtendRetention(_, new) => {
+                        Some(audited_retention(name, &RetentionChange::of_topic(&self.topics, name, *new)))
                     }
+                    TopicChange::AddSubtopics(..) => Some(("topic altered", name.clone())),
                     TopicChange::Trim(_, before) => {
                         Some(("topic trimmed", format!("{name} before offset {before}")))
                     }
                     TopicChange::Delete(_) => Some(("topic deleted", name.clone())),
                 },
+                EntryEffect::SetRetentionRule(LoggedOp { op, .. }) => {
+                    let change = RetentionChange::of_rule(&self.topics, &op.prefix, op.retention);
+                    Some(audited_retention(&format!("{}*", op.prefix), &change))
+                }
                 EntryEffect::ChangeStaged(LoggedOp {
                     op: ChangeStaged::Fail(id, TransactionError::AbortedByOperator),
                     ..
@@ -251,6 +257,16 @@ fn audited_change(key: &[u8], event: KeyEvent) -> Option<AuditedChange> {
         KeyEvent::Deleted => "definition deleted",
     };
     (kind == kinds::DEFINITION && suffix.is_empty()).then(|| (action, format!("{namespace} {name}")))
+}
+
+/// Returns the audit record for the retention of a topic or a pattern. A long name never displaces the values.
+fn audited_retention(name: &str, change: &RetentionChange) -> AuditedChange {
+    let values = format!(" from {} to {}", change.old, change.new);
+    let name = if name.is_empty() { "records without a topic" } else { name };
+    (
+        "retention changed",
+        name[..name.floor_char_boundary(NAME_BYTES_MAX - values.len())].to_owned() + &values,
+    )
 }
 
 fn truncate_name(name: &str) -> String {

@@ -18,8 +18,8 @@
 
 use sequor_protocol::{
     AclPermission, AclRule, Compare, ConsumerGroupState, FenceScope, Instance, KeyRange, Op,
-    OpenSessionRequest, ProducerId, RecordFilter, Rejection, Request, SessionPurpose, TopicAccess,
-    TopicChange, TopicPrefix, TopicRetention, TransactionOwner,
+    OpenSessionRequest, ProducerId, RecordFilter, Rejection, Request, RetentionScope, SessionPurpose,
+    TopicAccess, TopicChange, TopicPrefix, TopicRetention, TransactionOwner, UNNAMED_TOPIC,
     batch::Batch,
     stored::{Namespace, StoredValue as _, kinds},
 };
@@ -39,7 +39,7 @@ pub enum RequiredPermission {
     },
     /// The principal must hold this grant.
     Grant(AclPermission),
-    /// Permission to create this topic with the log's retention: that to manage it, or to append to it.
+    /// Permission to create this topic with an inherited retention: that to manage it, or to append to it.
     CreateTopic(String),
     /// Permission to append records without a topic as this producer or session.
     Append(ProducerId),
@@ -129,9 +129,12 @@ impl Operation {
                 needs.push(RequiredPermission::for_transaction(&stage.owner()));
                 return needs;
             }
-            Self::ChangeTopic(request) if request.change == TopicChange::Create(TopicRetention::Log) => {
+            Self::ChangeTopic(request)
+                if request.change == TopicChange::Create(TopicRetention::Inherited) =>
+            {
                 RequiredPermission::CreateTopic(request.name.clone())
             }
+            Self::ChangeTopic(request) if request.name == UNNAMED_TOPIC => RequiredPermission::EVERYTHING,
             Self::ChangeTopic(request) => RequiredPermission::for_topic(TopicAccess::Manage, &request.name),
             Self::Txn(transaction) => return transaction_permissions(transaction),
             Self::OpenProducer(open) => RequiredPermission::for_producer_name(&open.name),
@@ -147,12 +150,14 @@ impl Operation {
                 SessionPurpose::Lock => AclRule::for_objects(Namespace::LOCK, "*"),
                 SessionPurpose::Lease => AclRule::Write(String::new()),
             }),
-            Self::Retain(request) if request.history_ms.is_none() => {
+            Self::Retain(request) if request.history_ms.is_none() && request.history_bytes.is_none() => {
                 RequiredPermission::Grant(AclPermission::Compact)
             }
-            Self::Retain(_) | Self::Trim(_) | Self::ChangeMember(_) | Self::RaiseFeatureLevel(_) => {
-                RequiredPermission::EVERYTHING
-            }
+            Self::Retain(_)
+            | Self::Trim(_)
+            | Self::SetRetentionRule(_)
+            | Self::ChangeMember(_)
+            | Self::RaiseFeatureLevel(_) => RequiredPermission::EVERYTHING,
             // Clients cannot send these operations.
             Self::EndSession(_)
             | Self::ExtendSessions(_)
@@ -162,6 +167,8 @@ impl Operation {
             | Self::RelocateRecords(_)
             | Self::SplitExtent(_)
             | Self::TrimTopic(_)
+            | Self::AdvanceWindow(_)
+            | Self::ResolveRetention(_)
             | Self::StageBatch(_)
             | Self::Placement(_)
             | Self::ChangeStaged(_)
@@ -189,6 +196,12 @@ pub fn required_read_permissions(request: &Request) -> Vec<RequiredPermission> {
         Request::ListTopics(request) if request.limit == 1 && request.wanted_id().is_none() => {
             RequiredPermission::any_rule(AclRule::Topic(TopicAccess::Read, (&*request.from).into()))
         }
+        Request::PreviewRetention(request) => match &request.scope {
+            RetentionScope::Topic(name) if name != UNNAMED_TOPIC => {
+                RequiredPermission::for_topic(TopicAccess::Manage, name)
+            }
+            _ => RequiredPermission::READ_STATE,
+        },
         Request::Range(request) => RequiredPermission::for_key_read(&request.query.keys),
         Request::Watch(request) => RequiredPermission::for_key_read(&request.keys),
         Request::ListGroups(request) => RequiredPermission::for_key_read(&request.keys),
@@ -204,6 +217,7 @@ pub fn required_read_permissions(request: &Request) -> Vec<RequiredPermission> {
         Request::ListProducers(_)
         | Request::ListLeases(_)
         | Request::ListTopics(_)
+        | Request::ListRetentionRules(_)
         | Request::ListTransactions(_) => RequiredPermission::READ_STATE,
         Request::BackupChunk(_) => RequiredPermission::Grant(AclPermission::Backup),
         // Write requests are authorized as operations, not here.
@@ -217,6 +231,7 @@ pub fn required_read_permissions(request: &Request) -> Vec<RequiredPermission> {
         | Request::Revoke(_)
         | Request::Txn(_)
         | Request::Trim(_)
+        | Request::SetRetentionRule(_)
         | Request::ChangeTopic(_)
         | Request::RaiseFeatureLevel(_)
         | Request::ChangeMember(_) => RequiredPermission::EVERYTHING,
@@ -258,7 +273,7 @@ fn transaction_permissions(transaction: &Transaction) -> Vec<RequiredPermission>
                     if kinds::GROUP_OFFSET.contains(key)
                         && let Ok(group) = ConsumerGroupState::from_bytes(value)
                     {
-                        needs.push(RequiredPermission::for_record_read(group.filter.topic.as_deref()));
+                        needs.push(RequiredPermission::for_subscription(&group.filter));
                     }
                 }
                 Op::Add { key, .. } => {

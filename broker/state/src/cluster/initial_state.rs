@@ -14,7 +14,7 @@
 
 use bytes::Bytes;
 use sequor_protocol::{
-    BrokerId, ClusterId, byte_array_serde,
+    BrokerId, ClusterId, TopicRetention, byte_array_serde,
     limits::{ADDRESS_BYTES_MAX, MEMBERS_MAX},
 };
 use sequor_wal::{Checkpoint, EntryId, FileSection};
@@ -74,6 +74,8 @@ pub struct ClusterWideSettings {
     /// Maximum size in bytes of a chain of batches in the index, unless it has one batch. A chain must fit into an
     /// entry, so only simulations with small segments need another value than the default.
     pub batch_chain_bytes_max: u32,
+    /// The default retention with which the cluster starts.
+    pub default_retention: TopicRetention,
 }
 
 impl Default for ClusterWideSettings {
@@ -83,6 +85,7 @@ impl Default for ClusterWideSettings {
             producers_max: PRODUCERS_MAX,
             topics_max: TOPICS_MAX,
             batch_chain_bytes_max: CHAIN_BYTES_MAX,
+            default_retention: TopicRetention::FOREVER,
         }
     }
 }

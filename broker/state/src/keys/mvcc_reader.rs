@@ -150,7 +150,7 @@ impl<'a> KvReader<'a> {
         is_first: bool,
     ) -> Option<KeyChange> {
         let item = |value_bytes| ITEM_BYTES + now.key.len() + value_bytes;
-        let is_retained = with_previous && before >= self.kv.oldest_revision();
+        let is_retained = with_previous && before >= self.kv.oldest_revision_of_key(&now.key);
         let previous = is_retained.then(|| self.kv.get(&now.key, before)).flatten();
         let now_bytes = item(now.value.as_ref().map_or(0, Bytes::len));
         let bytes = now_bytes + previous.map_or(0, |previous| item(previous.value.value_bytes()));

@@ -2,11 +2,11 @@
 //! its fencing tokens.
 
 use sequor_protocol::{
-    Epoch, FailedCompare, IdempotencyKey, InvalidRequestPart, Offset, Op, OpResult, ProducerId, Rejection,
-    Sequence, TransactionResult, TxnBranch, TxnRequest,
+    Compare, Epoch, FailedCompare, IdempotencyKey, InvalidRequestPart, KeyRange, Offset, Op, OpResult,
+    ProducerId, Rejection, Sequence, TransactionResult, TxnBranch, TxnRequest,
     batch::Batch,
     limits::{KV_BYTES_MAX, STAGED_COMMIT_BYTES_MAX, check_limit},
-    stored_batch::TOPIC_PREFIX_BYTES,
+    stored_batch::PREFIX_BYTES,
 };
 use xxhash_rust::xxh3::xxh3_128;
 
@@ -69,7 +69,7 @@ impl Transaction {
         });
 
         // The margin of an entry has room for the prefix of one batch.
-        let prefixes = TOPIC_PREFIX_BYTES * then_batches.len().max(otherwise_batches.len()).saturating_sub(1);
+        let prefixes = PREFIX_BYTES * then_batches.len().max(otherwise_batches.len()).saturating_sub(1);
         let encoded_bytes_max =
             bytes + implicit_bytes.sum::<usize>() + WRITE_OVERHEAD_BYTES * (ops + 4) + prefixes + 80;
         let commits_staged = request.then.committed_owner().or(request.otherwise.committed_owner()).is_some();
@@ -107,6 +107,18 @@ impl Transaction {
         } else {
             (&self.request.otherwise, &self.otherwise_batches)
         }
+    }
+
+    /// Iterates over the keys on whose earlier versions the response with this outcome may depend.
+    pub(crate) fn keys_read(&self, outcome: TxnOutcome) -> impl Iterator<Item = KeyRange> {
+        let (branch, _) = self.selected_branch(outcome.failed_compare_index.is_none());
+        let of_ops = branch.ops.iter().filter_map(|op| match op {
+            Op::Get(query) => Some(query.keys.clone()),
+            Op::Delete { keys, .. } => Some(keys.clone()),
+            Op::Put { key, previous: true, .. } | Op::Add { key, .. } => Some(KeyRange::One(key.clone())),
+            Op::Put { .. } | Op::Fence { .. } | Op::Unfence(_) | Op::Staged(..) => None,
+        });
+        self.request.when.iter().filter_map(Compare::keys).cloned().chain(of_ops)
     }
 
     /// Builds the commit to log, after `reader` has executed the transaction with the response `response`.

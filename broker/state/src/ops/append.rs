@@ -4,8 +4,8 @@
 use bytes::{Bytes, BytesMut};
 use sequor_protocol::{
     AppendRequest, BatchLocation, BatchPosition, Epoch, OffsetSpan, ProducerId, Rejection, Response,
-    SUBTOPIC_SEPARATOR, Sequence, StoredBatch, TopicError, TopicPosition, TopicRetention, batch::Batch,
-    stored_batch,
+    SUBTOPIC_SEPARATOR, Sequence, StoredBatch, TopicError, TopicPosition, TopicRetention, UNNAMED_TOPIC,
+    batch::Batch, stored_batch,
 };
 use serde::{Serialize, Serializer, ser::SerializeStruct as _};
 
@@ -92,15 +92,13 @@ impl StateMachine {
 
     /// Returns the position that the next batch of this producer and topic gets.
     pub(crate) fn next_batch_position(&self, producer: ProducerId, topic: Option<&str>) -> BatchPosition {
-        let topic = topic.map(|name| {
-            let topic = self.topics.get(name);
-            TopicPosition {
-                id: topic.map_or(self.topics.next_id(), Topic::id),
-                offset: topic.map(Topic::end_offset).unwrap_or_default(),
-                previous: topic.and_then(Topic::last_batch_location),
-                written_ms: self.entry_wall_ms,
-            }
-        });
+        let topic = self.topics.get(topic.unwrap_or(UNNAMED_TOPIC));
+        let topic = TopicPosition {
+            id: topic.map_or(self.topics.next_id(), Topic::id),
+            offset: topic.map(Topic::end_offset).unwrap_or_default(),
+            previous: topic.and_then(Topic::last_batch_location),
+            written_ms: self.entry_wall_ms,
+        };
         BatchPosition {
             offset: self.end_offset,
             previous: self.producers.last_batch_location(producer),
@@ -125,16 +123,14 @@ impl StateMachine {
     /// Adds batches at the end of the log and of their topic, which must exist.
     pub(crate) fn append_run(&mut self, topic: Option<&str>, position: &BatchPosition, run: Run) {
         debug_assert_eq!(position.offset, self.end_offset, "offsets have no gaps");
-        if let Some((name, TopicPosition { written_ms, .. })) = topic.zip(position.topic) {
-            let appended = AppendedRun {
-                run,
-                log_offset: position.offset,
-                log_time_ms: self.log_time_ms,
-                written_at_ms: written_ms,
-            };
-            let chain_bytes_max = self.initial_config.settings().batch_chain_bytes_max;
-            self.topics.update(name, |topic| topic.append(appended, chain_bytes_max));
-        }
+        let appended = AppendedRun {
+            run,
+            log_offset: position.offset,
+            log_time_ms: self.log_time_ms,
+            written_at_ms: position.topic.written_ms,
+        };
+        let chain_bytes_max = self.initial_config.settings().batch_chain_bytes_max;
+        self.topics.append(topic.unwrap_or(UNNAMED_TOPIC), appended, chain_bytes_max);
         self.end_offset = self.end_offset.plus(run.record_count.into());
     }
 }
@@ -150,7 +146,7 @@ impl WriteRequest for AppendOp {
         Ok(match state.evaluate_append(&self.batch)? {
             AppendDedupResult::Next => {
                 let position = state.next_batch_position(self.batch.producer(), self.batch.topic());
-                if position.topic.is_some_and(|topic| topic.id == state.topics.next_id()) {
+                if position.topic.id == state.topics.next_id() {
                     self.check_topic_may_be_used(state)?;
                 }
                 WriteEvaluation::Write(position)
@@ -195,10 +191,10 @@ impl WriteOp for AppendOp {
         state.producers.apply_append(batch, span, self.first_unacked, run.chain, chain_bytes_max);
 
         let topic = batch.topic();
-        if let Some((name, TopicPosition { id, .. })) = topic.zip(position.topic)
-            && id == state.topics.next_id()
+        if let Some(name) = topic
+            && position.topic.id == state.topics.next_id()
         {
-            state.topics.create(name, TopicRetention::Log);
+            state.topics.create(name, TopicRetention::Inherited);
         }
         if !state.groups.is_empty() {
             let name = state.producers.filter_name(batch.producer());
@@ -215,12 +211,12 @@ impl LoggedOp<AppendOp> {
     }
 
     /// Decodes the body of an effect that ends at byte `end` of the entry's data.
-    pub(super) fn decode(has_topic: bool, body: Bytes, end: usize) -> Result<Self, EntryDecodeError> {
+    pub(super) fn decode(body: Bytes, end: usize) -> Result<Self, EntryDecodeError> {
         let StoredBatch { position, first_unacked, batch } =
-            StoredBatch::from_body(has_topic, body).map_err(|_| EntryDecodeError::Malformed)?;
-        let batch_byte_offset = end - position.encoded_prefix_len() - batch.len();
+            StoredBatch::from_body(body).map_err(|_| EntryDecodeError::Malformed)?;
+        let batch_byte_offset = end - stored_batch::PREFIX_BYTES - batch.len();
         let batch = Batch::parse_trusted(batch).map_err(EntryDecodeError::Batch)?;
-        if batch.topic().is_some() != has_topic {
+        if batch.topic().is_some() != position.topic_offset().is_some() {
             return Err(EntryDecodeError::Malformed);
         }
         Ok(Self {

@@ -1,6 +1,6 @@
 //! `ChangeTopicRequest` creates, alters, trims or deletes a topic.
 //!
-//! None of these changes the log. The records of a trimmed or deleted topic stay there until the log is trimmed.
+//! None of these changes the log. The bytes of removed records stay there until the brokers reclaim their segments.
 
 use sequor_injected_bugs::inject_bug;
 use sequor_protocol::{
@@ -10,7 +10,10 @@ use sequor_protocol::{
 use serde::{Deserialize, Serialize};
 
 use super::{WriteEvaluation, WriteOp, WriteRequest};
-use crate::state_machine::StateMachine;
+use crate::{
+    state_machine::StateMachine,
+    topics::{retention_change::RetentionChange, topic::Topic},
+};
 
 /// Creates, alters, trims or deletes a topic.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -36,7 +39,7 @@ impl WriteRequest for ChangeTopicRequest {
             TopicChange::CreateWithSubtopics(retention, ref suffixes) => match topic {
                 None => state.check_room_for_topics(1 + missing).map(|()| true)?,
                 Some(topic)
-                    if topic.retention() == retention
+                    if topic.own_retention() == retention
                         && missing == 0
                         && topic.subtopic_count() as usize == suffixes.len() =>
                 {
@@ -55,10 +58,15 @@ impl WriteRequest for ChangeTopicRequest {
             }
             TopicChange::Create(retention) => match topic {
                 None => state.check_room_for_topics(1).map(|()| true)?,
-                Some(topic) if topic.retention() == retention => false,
+                Some(topic) if topic.own_retention() == retention => false,
                 Some(_) => return Err(TopicError::Exists.into_rejection(name)),
             },
-            TopicChange::SetRetention(id, retention) => with_id(id)?.retention() != retention,
+            TopicChange::SetRetention(id, retention) => with_id(id)?.own_retention() != retention,
+            TopicChange::ExtendRetention(id, retention) => {
+                let current = with_id(id)?.own_retention();
+                RetentionChange::of_topic(&state.topics, name, retention).check_not_shortening(name)?;
+                current != retention
+            }
             TopicChange::Trim(id, before) => {
                 let topic = with_id(id)?;
                 if before > topic.end_offset() {
@@ -69,7 +77,7 @@ impl WriteRequest for ChangeTopicRequest {
             TopicChange::Delete(id) if with_id(id).is_err() => {
                 return Ok(WriteEvaluation::AlreadyApplied(Response::ChangeTopic(None)));
             }
-            TopicChange::Delete(_) => state.groups.check_topic_unused(name).map(|()| true)?,
+            TopicChange::Delete(_) => state.groups.check_topic_unused(name, state).map(|()| true)?,
         };
 
         Ok(if is_needed {
@@ -94,7 +102,10 @@ impl WriteOp for ChangeTopic {
             (TopicChange::Create(_) | TopicChange::CreateWithSubtopics(..), topic) => topic.is_none(),
             (_, None) => false,
             (
-                TopicChange::SetRetention(id, _) | TopicChange::AddSubtopics(id, _) | TopicChange::Delete(id),
+                TopicChange::SetRetention(id, _)
+                | TopicChange::ExtendRetention(id, _)
+                | TopicChange::AddSubtopics(id, _)
+                | TopicChange::Delete(id),
                 Some(topic),
             ) => topic.id() == *id,
             (&TopicChange::Trim(id, before), Some(topic)) => {
@@ -106,7 +117,7 @@ impl WriteOp for ChangeTopic {
     fn apply(&self, (): (), state: &mut StateMachine) -> Response {
         let names = state.topics.names_with_subtopics(&self.name);
         let mut oldest_extents = names.iter().filter_map(|name| state.topics.get(name)?.oldest_extent());
-        if oldest_extents.any(|oldest| oldest.first_log_offset < state.first_offset) {
+        if oldest_extents.any(|oldest| oldest.first_log_offset < state.window_start.offset) {
             // Only this topic may have kept the oldest segments.
             state.request_urgent_reclaim();
         }
@@ -116,26 +127,28 @@ impl WriteOp for ChangeTopic {
                 state.topics.create(&self.name, retention);
             }
             TopicChange::AddSubtopics(..) => {}
-            TopicChange::SetRetention(_, retention) => {
+            TopicChange::SetRetention(_, retention) | TopicChange::ExtendRetention(_, retention) => {
                 inject_bug!(RetentionChangeIgnored, return topic_response(state, &self.name));
-                names
-                    .iter()
-                    .for_each(|name| state.topics.update(name, |topic| topic.set_retention(retention)));
+                for name in &names {
+                    state.topics.set_retention(name, retention);
+                    state.topics.update(name, Topic::enforce_size_limit);
+                }
             }
             TopicChange::Trim(_, before) => state.topics.update(&self.name, |topic| topic.trim(before)),
-            TopicChange::Delete(_) => names.iter().for_each(|name| state.topics.remove(name)),
+            TopicChange::Delete(_) => {
+                names.iter().for_each(|name| state.topics.remove(name, state.entry_index))
+            }
         }
         for name in self.change.subtopic_names(&self.name) {
             if let (Some(parent), None) = (state.topics.get(&self.name), state.topics.get(&name)) {
-                state.topics.create(&name, parent.retention());
+                state.topics.create(&name, parent.own_retention());
             }
         }
 
-        state.advance_first_offset();
         topic_response(state, &self.name)
     }
 }
 
 fn topic_response(state: &StateMachine, name: &str) -> Response {
-    Response::ChangeTopic(state.topics.get(name).map(|topic| topic.describe(name)))
+    Response::ChangeTopic(state.topics.get(name).map(|topic| state.topics.describe(name, topic)))
 }

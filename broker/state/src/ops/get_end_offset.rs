@@ -27,6 +27,13 @@ impl StateMachine {
     pub fn topic_or_log_bounds(&self, topic: Option<&str>, timeline: Timeline) -> LogBounds {
         let Range { start: first, end } = self.readable_offsets(topic);
         let topic_id = topic.and_then(|name| self.topics.get(name)).map(Topic::id);
-        LogBounds { first, end, revision: self.kv.revision(), timeline, topic_id }
+        LogBounds {
+            first,
+            end,
+            revision: self.kv.revision(),
+            timeline,
+            topic_id,
+            last_removal: self.topics.removals().upper_bound().id,
+        }
     }
 }

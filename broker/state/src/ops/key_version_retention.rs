@@ -13,6 +13,8 @@ pub struct Retain {
     pub oldest: Option<Revision>,
     /// The retention of old versions, in milliseconds of log time.
     pub history_ms: Option<u64>,
+    /// The size limit of old versions, in bytes.
+    pub history_bytes: Option<u64>,
 }
 
 impl WriteRequest for RetainRequest {
@@ -29,7 +31,7 @@ impl WriteRequest for RetainRequest {
     }
 
     fn to_op(&self) -> Retain {
-        Retain { oldest: self.oldest, history_ms: self.history_ms }
+        Retain { oldest: self.oldest, history_ms: self.history_ms, history_bytes: self.history_bytes }
     }
 }
 
@@ -49,6 +51,9 @@ impl WriteOp for Retain {
         if let Some(history_ms) = self.history_ms {
             state.kv.set_history_retention_ms(history_ms);
         }
+        if let Some(history_bytes) = self.history_bytes {
+            state.kv.set_history_bytes_max(history_bytes);
+        }
         Response::Retain(retention_response(state))
     }
 }
@@ -60,5 +65,9 @@ impl ReadOp for RetainRequest {
 }
 
 fn retention_response(state: &StateMachine) -> RetainResponse {
-    RetainResponse { oldest: state.kv.oldest_revision(), history_ms: state.kv.history_retention_ms() }
+    RetainResponse {
+        oldest: state.kv.oldest_revision(),
+        history_ms: state.kv.history_retention_ms(),
+        history_bytes: state.kv.history_bytes_max(),
+    }
 }

@@ -11,8 +11,10 @@ impl ReadOp for ListTopicsRequest {
         let table = &view.state.topics;
         let from = self.wanted_id().and_then(|id| table.name_of(id)).unwrap_or(&self.from);
         let all = table.iter_from(from).take_while(|(name, _)| self.limit != 1 || ***name == *from);
+        // Only a lookup of its empty name returns the unnamed topic.
+        let all = all.filter(|(name, _)| !name.is_empty() || self.limit == 1 && self.from.is_empty());
         let (topics, next) =
-            take_page(all.map(|(name, topic)| topic.describe(name)), self.limit, encoded_size);
+            take_page(all.map(|(name, topic)| table.describe(name, topic)), self.limit, encoded_size);
         // The broker adds the erasure, which depends on its segments.
         Ok(ListTopicsResponse { topics, next: next.map(|next| next.name), erasure: None })
     }

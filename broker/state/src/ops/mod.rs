@@ -15,6 +15,7 @@
 //! A `WriteRequest` belongs to the wire protocol, and any release may change its policy. A [`WriteOp`] belongs to the
 //! log, and its encoding and behaviour are fixed for each feature level.
 
+mod advance_window;
 mod annotate_producer;
 mod append;
 mod apply_txn;
@@ -32,11 +33,13 @@ mod list_groups;
 mod list_leases;
 mod list_members;
 mod list_producers;
+mod list_retention_rules;
 mod list_topics;
 mod list_transactions;
 mod open_producer;
 mod open_session;
 mod placement;
+mod preview_retention;
 mod query_or_abort_sequence;
 mod raise_feature_level;
 mod range;
@@ -45,6 +48,7 @@ mod relocate_records;
 mod relocate_staged;
 mod relocate_values;
 mod retire_producer;
+mod set_retention_rule;
 mod split_extent;
 mod stage;
 mod subscribe;
@@ -55,6 +59,7 @@ mod watch;
 
 use std::{fmt::Debug, ops::Range};
 
+pub use advance_window::{AdvanceWindow, WindowStart};
 pub use annotate_producer::Annotate;
 pub use append::AppendOp;
 use bytes::{Bytes, BytesMut};
@@ -80,13 +85,14 @@ pub use retire_producer::Retire;
 use sequor_protocol::{
     AnnotateRequest, ChangeMemberRequest, ChangeTopicRequest, Epoch, GetEndRequest, KeepAliveRequest,
     ListFencesRequest, ListGroupsRequest, ListLeasesRequest, ListMembersRequest, ListProducersRequest,
-    ListTopicsRequest, ListTransactionsRequest, Offset, OpenProducerRequest, OpenSessionRequest,
-    ProtocolFeature, RaiseFeatureLevelRequest, RangeRequest, Rejection, Request, ResolveRequest, Response,
-    RetainRequest, RetireRequest, Revision, RevokeRequest, Rpc, SequenceOutcome, SubscribeRequest, Timeline,
-    TrimRequest, WatchQuery, batch::Batch, encoding::encoded_size, limits::LEASE_KEYS_BYTES_MAX,
-    ops::RpcDescriptor, stored_batch,
+    ListRetentionRulesRequest, ListTopicsRequest, ListTransactionsRequest, Offset, OpenProducerRequest,
+    OpenSessionRequest, PreviewRetentionRequest, ProtocolFeature, RaiseFeatureLevelRequest, RangeRequest,
+    Rejection, Request, ResolveRequest, Response, RetainRequest, RetireRequest, Revision, RevokeRequest, Rpc,
+    SequenceOutcome, SetRetentionRuleRequest, SubscribeRequest, Timeline, TrimRequest, WatchQuery,
+    batch::Batch, encoding::encoded_size, limits::LEASE_KEYS_BYTES_MAX, ops::RpcDescriptor,
 };
 use serde::{Serialize, Serializer, de::DeserializeOwned};
+pub use set_retention_rule::{ResolveRetention, SetRetentionRule};
 pub use split_extent::{ExtentBatch, SplitExtent};
 pub use stage::{StageBatch, StageOp};
 pub use trim::Trim;
@@ -492,8 +498,7 @@ macro_rules! operations {
             pub(crate) fn decode(opcode: u32, body: Bytes, end: usize) -> Result<Self, EntryDecodeError> {
                 // No operation has opcode 0.
                 match u16::try_from(opcode).unwrap_or_default() {
-                    AppendOp::OPCODE => LoggedOp::decode(false, body, end).map(Self::Append),
-                    stored_batch::TOPIC_KIND => LoggedOp::decode(true, body, end).map(Self::Append),
+                    AppendOp::OPCODE => LoggedOp::decode(body, end).map(Self::Append),
                     $($op::OPCODE => LoggedOp::decode_body(&body, end).map(Self::$op),)+
                     $($internal::OPCODE => LoggedOp::decode_body(&body, end).map(Self::$internal),)+
                     _ => Err(EntryDecodeError::UnknownEffect(opcode)),
@@ -526,6 +531,12 @@ pub struct KeyChanges<'a> {
 }
 
 impl KeyChanges<'_> {
+    /// Returns whether the change only sets counters of id sequences or offsets of groups, which keep less history.
+    #[must_use]
+    pub fn is_progress_only(&self) -> bool {
+        self.key_writes.iter().all(KeyWrite::puts_progress_key)
+    }
+
     /// Returns the encoded size of the writes and their values, in bytes.
     #[must_use]
     pub fn encoded_bytes(&self) -> usize {
@@ -574,14 +585,16 @@ operations! {
     writes: OpenProducer(OpenProducerRequest) Resolve(ResolveRequest) Annotate(AnnotateRequest) Retire(RetireRequest)
         OpenSession(OpenSessionRequest) KeepAlive(KeepAliveRequest) Retain(RetainRequest)
         Trim(TrimRequest) ChangeMember(ChangeMemberRequest) ChangeTopic(ChangeTopicRequest)
-        RaiseFeatureLevel(RaiseFeatureLevelRequest);
+        RaiseFeatureLevel(RaiseFeatureLevelRequest) SetRetentionRule(SetRetentionRuleRequest);
     internal: EndSession Commit RelocateValues LeaveJoint ExtendSessions TrimTopic RelocateRecords
-        SplitExtent RelocateChanges StageBatch Placement ChangeStaged RelocateStaged;
+        SplitExtent RelocateChanges StageBatch Placement ChangeStaged RelocateStaged AdvanceWindow
+        ResolveRetention;
     reads: GetEnd(GetEndRequest) Resolve(ResolveRequest) ListProducers(ListProducersRequest)
         Subscribe(SubscribeRequest) Range(RangeRequest) Watch(WatchQuery)
         Retain(RetainRequest) ListLeases(ListLeasesRequest) ListFences(ListFencesRequest)
         ListMembers(ListMembersRequest) ListGroups(ListGroupsRequest) ListTopics(ListTopicsRequest)
-        ListTransactions(ListTransactionsRequest);
+        ListTransactions(ListTransactionsRequest) ListRetentionRules(ListRetentionRulesRequest)
+        PreviewRetention(PreviewRetentionRequest);
     broker: GetStatus BackupChunk;
 }
 

@@ -8,6 +8,7 @@ use bytes::Bytes;
 use sequor_injected_bugs::inject_bug;
 use sequor_protocol::{
     BatchLocation, BatchPosition, Offset, ProducerId, Rejection, Response, TopicId, TopicPosition,
+    UNNAMED_TOPIC,
     encoding::{decode_exact, encoded_size},
     limits::{ENTRY_BYTES_MAX, STAGED_COMMIT_BYTES_MAX, STAGED_RUNS_MAX},
 };
@@ -45,7 +46,7 @@ struct Content {
     producer: ProducerId,
     offset: Offset,
     previous: Option<BatchLocation>,
-    topic: Option<TopicContent>,
+    topic: TopicContent,
 }
 
 /// The fields of a [`TopicPosition`], whose own serialization is for humans.
@@ -93,19 +94,19 @@ impl Placement {
     #[must_use]
     pub fn position_after(&self, earlier: u64) -> BatchPosition {
         let Content { offset, previous, topic, .. } = self.content;
-        let topic = topic.map(|TopicContent { id, offset, previous, written_ms }| TopicPosition {
-            id,
-            offset: offset.plus(earlier),
-            previous,
-            written_ms,
-        });
+        let topic = TopicPosition {
+            id: topic.id,
+            offset: topic.offset.plus(earlier),
+            previous: topic.previous,
+            written_ms: topic.written_ms,
+        };
         BatchPosition { offset: offset.plus(earlier), previous, topic }
     }
 
     /// Returns the name of the run's topic, if it has one that still exists.
     #[must_use]
     pub fn topic_name<'a>(&self, state: &'a StateMachine) -> Option<&'a str> {
-        state.topics.name_of(self.content.topic?.id)
+        state.topics.name_of(self.content.topic.id).filter(|name| *name != UNNAMED_TOPIC)
     }
 
     /// Returns the location of this effect, which is in the entry `index`.
@@ -126,12 +127,12 @@ impl StateMachine {
             None => None,
         };
         let BatchPosition { offset, previous, topic } = self.next_batch_position(source.producer, topic_name);
-        let topic = topic.map(|TopicPosition { id, offset, previous, written_ms }| TopicContent {
-            id,
-            offset,
-            previous,
-            written_ms,
-        });
+        let topic = TopicContent {
+            id: topic.id,
+            offset: topic.offset,
+            previous: topic.previous,
+            written_ms: topic.written_ms,
+        };
         let content = Content { run_id, run, producer: source.producer, offset, previous, topic };
         Some(Placement { content, checksum: content.checksum(), end_byte_offset: 0 })
     }
@@ -153,11 +154,11 @@ impl WriteOp for Placement {
         let Content { run_id, run, producer, .. } = self.content;
         let position = self.position_after(0);
         let topic = self.topic_name(state).map(str::to_owned);
-        let counts_part = run_id.first_record == 0 && !state.groups.is_empty();
-        inject_bug!(StagedRecordsNotCounted, let counts_part = false);
-        if let Some(part) = state.staging.part(run_id.part_id()).filter(|_| counts_part) {
-            let name = state.producers.filter_name(producer);
-            state.groups.apply_staged_part(&name, topic.as_deref(), part, &position, state.log_time_ms);
+        let is_first = run_id.part_id() == (run_id.transaction, 0) && run_id.first_record == 0;
+        inject_bug!(StagedRecordsNotCounted, let is_first = false);
+        if is_first && !state.groups.is_empty() {
+            let matches = state.groups.match_transaction(run_id.transaction, state);
+            state.groups.apply_transaction(matches, state.log_time_ms);
         }
 
         let chain = run.chain.ending_at(self.location(state.entry_index));

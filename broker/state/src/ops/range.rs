@@ -15,7 +15,7 @@ impl ReadOp for RangeRequest {
         let query = &self.query;
         let page = match &query.keys {
             KeyRange::One(key) if self.history => key_history_page(key, query, view)?,
-            _ => KvReader::for_page(kv, kv.resolve_read_revision(query.at)?, view.value_reader)
+            _ => KvReader::for_page(kv, kv.resolve_read_revision(&query.keys, query.at)?, view.value_reader)
                 .into_key_page(query)?,
         };
         Ok(RangeResult { page, revision: kv.revision(), end: view.state.end_offset })

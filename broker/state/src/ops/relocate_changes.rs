@@ -14,13 +14,15 @@ use crate::{
     state_machine::StateMachine,
 };
 
-/// Rewrites the changes of consecutive revisions at the end of the log.
+/// Rewrites the changes of consecutive revisions at the end of the log, except compacted changes of progress keys.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RelocateChanges {
     /// The revision before the first copied one.
     pub prev_revision: Revision,
-    /// The writes of each revision.
-    pub writes_by_revision: Vec<Vec<KeyWrite>>,
+    /// Number of revisions that the copy covers, including the omitted ones.
+    pub revision_count: u64,
+    /// The zero-based position among those revisions, and the writes, of each revision that is not omitted.
+    pub writes_by_revision: Vec<(u64, Vec<KeyWrite>)>,
     /// Every change that an entry before this index made is now copied or compacted.
     pub relocated_before_index: Index,
     /// The written values, concatenated.
@@ -35,8 +37,8 @@ impl RelocateChanges {
     /// Iterates over the copied changes, oldest first.
     pub fn changes(&self) -> impl Iterator<Item = KeyChanges<'_>> {
         let mut rest = self.concatenated_values.clone();
-        (0..).zip(&self.writes_by_revision).map(move |(number, key_writes)| KeyChanges {
-            prev_revision: self.prev_revision.plus(number),
+        self.writes_by_revision.iter().map(move |(number, key_writes)| KeyChanges {
+            prev_revision: self.prev_revision.plus(*number),
             key_writes,
             concatenated_values: rest.split_to(key_writes.iter().map(KeyWrite::value_bytes).sum()),
         })
@@ -49,8 +51,12 @@ impl WriteOp for RelocateChanges {
     const OPCODE: u16 = 0x4007;
 
     fn is_applicable(&self, (): (), state: &StateMachine) -> bool {
-        let last = Revision(self.prev_revision.0.saturating_add(self.writes_by_revision.len() as u64));
-        last <= state.kv.revision() && self.relocated_before_index <= state.entry_index
+        let last = Revision(self.prev_revision.0.saturating_add(self.revision_count));
+        let positions =
+            self.writes_by_revision.iter().map(|(position, _)| *position).chain([self.revision_count]);
+        last <= state.kv.revision()
+            && self.relocated_before_index <= state.entry_index
+            && positions.is_sorted_by(|a, b| a < b)
     }
 
     fn apply(&self, (): (), state: &mut StateMachine) -> Response {
@@ -76,7 +82,11 @@ impl WriteOp for RelocateChanges {
     fn set_payload(&mut self, tail: Bytes, at: usize) -> bool {
         self.concatenated_values = tail;
         self.values_byte_offset = at;
-        self.writes_by_revision.iter().flatten().map(KeyWrite::value_bytes).sum::<usize>()
+        self.writes_by_revision
+            .iter()
+            .flat_map(|(_, writes)| writes)
+            .map(KeyWrite::value_bytes)
+            .sum::<usize>()
             == self.concatenated_values.len()
     }
 }

@@ -3,6 +3,7 @@
 //! Retention removes whole extents, and an extent is sized for the limits under which it was written. After a limit
 //! was lowered, an extent can therefore keep its first batches for much too long. The state machine does not know the
 //! individual batches, so the leader reads them from the log, and splits off those that exceed the limit.
+//! After a trim within an extent, it drops the removed batches in the same way.
 //!
 //! A stored batch has its wall-clock time, but not its log time. The leader derives that from the log times of both
 //! ends of the extent, and takes the later result, so that a step of the wall clock does not shorten the retention.
@@ -25,9 +26,11 @@ pub struct SplitExtent {
     pub topic_name: String,
     /// The new extents, in order.
     new_extents: Vec<Extent>,
+    /// The log offset after the last removed record, if the extent was partly trimmed.
+    removed_end: Option<Offset>,
 }
 
-/// A batch of the extent that is split, or a run of staged batches, which a split cannot divide.
+/// A batch of the extent that is split, or a run of staged batches.
 #[derive(Clone, Copy, Debug)]
 pub struct ExtentBatch {
     /// The topic offset of the first record.
@@ -46,75 +49,82 @@ pub struct ExtentBatch {
     pub first_entry_index: Index,
 }
 
+impl Extent {
+    /// Returns the part of this extent that has `batches`, or `None` if there are none. `oldest` is the first batch of
+    /// the whole extent.
+    #[must_use]
+    pub fn part(&self, oldest: &ExtentBatch, batches: &[ExtentBatch]) -> Option<Self> {
+        let first = batches.first()?;
+        let last = batches.last()?;
+        Some(Self {
+            first_topic_offset: first.topic_offset.max(self.first_topic_offset),
+            end_topic_offset: last.topic_offset.plus(last.record_count.into()),
+            first_log_offset: first.log_offset.max(self.first_log_offset),
+            end_log_offset: last.log_offset.plus(last.record_count.into()),
+            first_entry_index: batches.iter().map(|batch| batch.first_entry_index).min()?,
+            first_log_time_ms: self.log_time_ms(oldest, first),
+            last_log_time_ms: batches.iter().map(|batch| self.log_time_ms(oldest, batch)).max()?,
+            last_written_at_ms: last.written_at_ms,
+            max_timestamp: self.max_timestamp,
+            chain: BatchChain::from_batches(last.chain_end_location, total_bytes(batches), batches.len()),
+        })
+    }
+
+    fn log_time_ms(&self, oldest: &ExtentBatch, batch: &ExtentBatch) -> u64 {
+        let since_first_ms = batch.written_at_ms.saturating_sub(oldest.written_at_ms);
+        let until_last_ms = self.last_written_at_ms.saturating_sub(batch.written_at_ms);
+        let from_last_ms = self.last_log_time_ms.saturating_sub(until_last_ms);
+        self.first_log_time_ms.saturating_add(since_first_ms).clamp(from_last_ms, self.last_log_time_ms)
+    }
+}
+
+fn total_bytes(batches: &[ExtentBatch]) -> u32 {
+    batches.iter().map(|batch| batch.stored_bytes).sum()
+}
+
 impl SplitExtent {
     /// Splits off the batches that exceed a limit of `topic` at this log time, but at least one. `batches` are those of
-    /// its oldest extent that have readable records.
+    /// its oldest extent, with one item for each run of staged batches.
     ///
     /// # Panics
     ///
     /// Panics if the topic or `batches` is empty.
     #[must_use]
-    pub fn new(topic_name: String, topic: &Topic, batches: &[ExtentBatch], log_time_ms: u64) -> Self {
+    pub fn at_limit(topic_name: String, topic: &Topic, batches: &[ExtentBatch], log_time_ms: u64) -> Self {
         let extent = topic.oldest_extent().expect("the topic has records");
-        let time_ms = |batch: &ExtentBatch| {
-            let since_first_ms = batch.written_at_ms.saturating_sub(batches[0].written_at_ms);
-            let until_last_ms = extent.last_written_at_ms.saturating_sub(batch.written_at_ms);
-            let from_last_ms = extent.last_log_time_ms.saturating_sub(until_last_ms);
-            extent
-                .first_log_time_ms
-                .saturating_add(since_first_ms)
-                .clamp(from_last_ms, extent.last_log_time_ms)
-        };
-
-        let size = |batches: &[ExtentBatch]| batches.iter().map(|batch| batch.stored_bytes).sum::<u32>();
-        let mut newer_bytes = topic.stored_bytes() - extent.stored_bytes() + u64::from(size(batches));
+        let mut older_bytes = 0;
         let excess = batches.iter().take_while(|batch| {
-            newer_bytes -= u64::from(batch.stored_bytes);
-            topic.retention().size_limit_bytes().is_some_and(|limit| newer_bytes >= limit)
+            older_bytes += u64::from(batch.stored_bytes);
+            let time_ms = extent.log_time_ms(&batches[0], batch);
+            topic.reaches_size_limit_without(older_bytes)
                 || topic
                     .retention()
                     .age_limit_ms()
-                    .is_some_and(|age_ms| time_ms(batch).saturating_add(age_ms) <= log_time_ms)
+                    .is_some_and(|age_ms| time_ms.saturating_add(age_ms) <= log_time_ms)
         });
         let (older, newer) = batches.split_at(excess.count().min(batches.len() - 1).max(1));
-
-        let part = |batches: &[ExtentBatch]| {
-            let first = batches.first()?;
-            let last = batches.last()?;
-            Some(Extent {
-                first_topic_offset: first.topic_offset,
-                end_topic_offset: last.topic_offset.plus(last.record_count.into()),
-                first_log_offset: first.log_offset.max(extent.first_log_offset),
-                end_log_offset: last.log_offset.plus(last.record_count.into()),
-                first_entry_index: batches.iter().map(|batch| batch.first_entry_index).min()?,
-                first_log_time_ms: time_ms(first),
-                last_log_time_ms: batches.iter().map(time_ms).max()?,
-                last_written_at_ms: last.written_at_ms,
-                max_timestamp: extent.max_timestamp,
-                chain: BatchChain::from_batches(last.chain_end_location, size(batches), batches.len()),
-            })
-        };
-        Self { topic_name, new_extents: [older, newer].into_iter().filter_map(part).collect() }
+        let new_extents =
+            [older, newer].into_iter().filter_map(|part| extent.part(&batches[0], part)).collect();
+        Self { topic_name, new_extents, removed_end: None }
     }
 
-    /// Returns whether the parts are valid, and have exactly the readable records of the oldest extent of `topic`.
-    fn covers_oldest_extent(&self, topic: &Topic) -> Option<bool> {
-        let oldest = topic.oldest_extent()?;
-        let first = self.new_extents.first()?;
-        let is_valid = |part: &Extent| {
-            part.first_topic_offset < part.end_topic_offset
-                && part.stored_bytes() <= oldest.stored_bytes()
-                && [part.first_log_time_ms, part.last_log_time_ms, oldest.last_log_time_ms].is_sorted()
+    /// Drops the removed records from the oldest extent of `topic`. `batches` are all batches of that extent.
+    ///
+    /// # Panics
+    ///
+    /// Panics unless the extent [is partly trimmed](Topic::has_partly_trimmed_extent).
+    #[must_use]
+    pub fn at_first_offset(topic_name: String, topic: &Topic, batches: &[ExtentBatch]) -> Self {
+        let locate = |offset: u64| {
+            let position = batches.partition_point(|batch| batch.topic_offset.0 <= offset) - 1;
+            (position, batches[position].log_offset.plus(offset - batches[position].topic_offset.0))
         };
-        Some(
-            (first.first_topic_offset..first.end_topic_offset).contains(&topic.first_offset())
-                && self.new_extents.last()?.end_topic_offset == oldest.end_topic_offset
-                && self
-                    .new_extents
-                    .windows(2)
-                    .all(|pair| pair[0].end_topic_offset == pair[1].first_topic_offset)
-                && self.new_extents.iter().all(is_valid),
-        )
+        let first_topic_offset = topic.first_offset();
+        let (first_kept, first_log_offset) = locate(first_topic_offset.0);
+        let (_, last_removed) = locate(first_topic_offset.0 - 1);
+        let kept = topic.oldest_extent().and_then(|extent| extent.part(&batches[0], &batches[first_kept..]));
+        let kept = Extent { first_topic_offset, first_log_offset, ..kept.expect("the topic has records") };
+        Self { topic_name, new_extents: vec![kept], removed_end: Some(last_removed.plus(1)) }
     }
 }
 
@@ -124,11 +134,18 @@ impl WriteOp for SplitExtent {
     const OPCODE: u16 = 0x4008;
 
     fn is_applicable(&self, (): (), state: &StateMachine) -> bool {
-        state.topics.get(&self.topic_name).and_then(|topic| self.covers_oldest_extent(topic)) == Some(true)
+        state.topics.get(&self.topic_name).is_some_and(|topic| topic.is_split_of_extent(&self.new_extents))
     }
 
     fn apply(&self, (): (), state: &mut StateMachine) -> Response {
-        state.topics.update(&self.topic_name, |topic| topic.replace_oldest_extent(&self.new_extents));
+        state.request_reclaim_if_trimming();
+        state.topics.update(&self.topic_name, |topic| {
+            topic.split_extent(&self.new_extents);
+            if let Some(end) = self.removed_end {
+                topic.set_removed_end_log_offset(end);
+            }
+            topic.enforce_size_limit();
+        });
         // No client waits for this response.
         Response::Rejected(Rejection::Unavailable)
     }

@@ -84,7 +84,7 @@ impl StageBatch {
 
 fn position_in_run(slot: BatchSlot) -> BatchPosition {
     let offset = Offset(slot.run.map_or(0, |run| run.record_count.into()));
-    BatchPosition { offset, previous: slot.run.map(|run| run.last_batch_location()), topic: None }
+    BatchPosition { previous: slot.run.map(|run| run.last_batch_location()), ..offset.into() }
 }
 
 impl StateMachine {
@@ -223,14 +223,15 @@ impl WriteOp for StageBatch {
             state.staging.begin(owner.clone(), state.log_time_ms, *timeout_ms);
         }
         if let Some(name) = batch.topic().filter(|name| state.topics.get(name).is_none()) {
-            state.topics.create(name, TopicRetention::Log);
+            state.topics.create(name, TopicRetention::Inherited);
         }
 
         let (source, slot) = state.next_staging_slot(self.transaction, &batch);
         let earlier = slot.earlier_record_count();
         let counted = state.staging.part(slot.run_id.part_id()).map(|part| &part.filter_counts);
         let producer = state.producers.filter_name(source.producer);
-        let filter_counts = state.groups.count_staged_batch(&producer, &batch, earlier, counted);
+        let filter_counts =
+            state.groups.count_staged_batch(&producer, &batch, slot.run_id.part_id(), earlier, counted);
         let location = BatchLocation {
             index: state.entry_index,
             at: self.stored_byte_offset as u32,

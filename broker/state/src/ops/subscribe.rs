@@ -16,8 +16,8 @@ impl ReadOp for SubscribeRequest {
         }
         view.state.check_no_subtopic_is_missed(&self.filter)?;
 
-        // Topics can keep records that the log has trimmed.
-        let first = if self.filter.topic_prefix.is_some() { Offset(0) } else { bounds.first };
+        // Other readers fail only if a removed record concerns them.
+        let first = if topic.is_some() || self.filter.is_gapless() { bounds.first } else { Offset(0) };
         if !(first..=bounds.end).contains(&self.from) {
             return Err(view.state.out_of_range_rejection(topic, self.from));
         }

@@ -1,16 +1,12 @@
-//! `TrimRequest` deletes the records before an offset. Clients send it, and so does the leader if a retention limit is
-//! configured (`retention.rs`).
+//! `TrimRequest` deletes the records without a topic before a log offset, and moves the window there.
 //!
-//! A trim only advances the first offset. The state machine keeps the sequence numbers of the producers, so retries are
-//! still deduplicated. `retention.rs` reclaims the disk space.
-//!
-//! A topic with the log's retention loses its records at the same time. So the request only sets a target, and the
-//! first offset follows it as the leader trims those topics (`trim_topic.rs`).
+//! The state machine does not know the log offset of each record. So the request only sets a target, and the leader
+//! trims the unnamed topic up to it (`trim_topic.rs`). Retries of the deleted records are still deduplicated.
 
 use sequor_protocol::{Offset, Rejection, Response, TrimRequest, TrimResponse};
 use serde::{Deserialize, Serialize};
 
-use super::{WriteEvaluation, WriteOp, WriteRequest};
+use super::{WindowStart, WriteEvaluation, WriteOp, WriteRequest};
 use crate::state_machine::StateMachine;
 
 /// Raises the offset up to which the log is to be trimmed.
@@ -20,6 +16,15 @@ pub struct Trim {
     pub before: Offset,
     /// Whether the brokers free the disk space immediately.
     pub reclaim_now: bool,
+}
+
+impl StateMachine {
+    /// Asks the brokers for new checkpoints if this entry may continue a trim, whose client waits for the space.
+    pub(super) fn request_reclaim_if_trimming(&mut self) {
+        if self.trim_progress() < self.trim_target {
+            self.last_reclaim_index = self.entry_index;
+        }
+    }
 }
 
 impl WriteRequest for TrimRequest {
@@ -33,7 +38,7 @@ impl WriteRequest for TrimRequest {
         Ok(if self.before > state.trim_target || self.reclaim_now {
             WriteEvaluation::Write(())
         } else {
-            WriteEvaluation::AlreadyApplied(Response::Trim(TrimResponse { first: state.first_offset }))
+            WriteEvaluation::AlreadyApplied(Response::Trim(TrimResponse { first: state.trim_progress() }))
         })
     }
 
@@ -53,12 +58,12 @@ impl WriteOp for Trim {
 
     fn apply(&self, (): (), state: &mut StateMachine) -> Response {
         state.trim_target = state.trim_target.max(self.before);
-        state.advance_first_offset();
+        state.advance_window(WindowStart { index: state.entry_index + 1, offset: self.before });
         if self.reclaim_now {
             state.request_urgent_reclaim();
         } else {
             state.urgent_reclaim_deadline_ms = 0;
         }
-        Response::Trim(TrimResponse { first: state.first_offset })
+        Response::Trim(TrimResponse { first: state.trim_progress() })
     }
 }

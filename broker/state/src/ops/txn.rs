@@ -61,7 +61,9 @@ impl StateMachine {
 
         // Reading at an old revision costs more than the first attempt did, so a retry may exceed the CPU budget. The
         // transaction is committed and must not be rejected, so fall back to the stored outcome.
-        let replayed = self.kv.resolve_read_revision(Some(at)).and_then(|at| {
+        let is_readable = (self.kv.oldest_revision()..=self.kv.revision()).contains(&at)
+            && transaction.keys_read(outcome).all(|keys| self.kv.oldest_revision_of_range(&keys) <= at);
+        let replayed = is_readable.then(|| {
             // End offsets and staged transactions have no history, but the outcome says which compare failed.
             let offset_holds = |index, _: &Compare| outcome.failed_compare_index != Some(index);
             let staged_records =
@@ -74,7 +76,8 @@ impl StateMachine {
                 staged_records,
             )
         });
-        let response = replayed.unwrap_or_else(|_| transaction.duplicate_response(outcome, end));
+        let response =
+            replayed.and_then(Result::ok).unwrap_or_else(|| transaction.duplicate_response(outcome, end));
         let (_, batches) = transaction.selected_branch(response.failed_compare.is_none());
         let topic_offsets = if batches.is_empty() {
             Vec::new()

@@ -7,6 +7,6 @@ use super::{ReadContext, ReadOp};
 impl ReadOp for WatchQuery {
     fn execute(&self, view: ReadContext<'_>) -> Result<WatchResponse, Rejection> {
         let kv = &view.state.kv;
-        Ok(WatchResponse { revision: kv.revision(), oldest: kv.oldest_revision() })
+        Ok(WatchResponse { revision: kv.revision(), oldest: kv.oldest_revision_of_range(&self.keys) })
     }
 }

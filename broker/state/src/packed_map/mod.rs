@@ -10,7 +10,7 @@
 
 mod prefix_compressed_block;
 
-use std::{ops::Bound, sync::Arc};
+use std::ops::Bound;
 
 use bytes::Bytes;
 use imbl::OrdMap;
@@ -19,7 +19,10 @@ use smallvec::SmallVec;
 use self::prefix_compressed_block::{
     HEADER_BYTES, KeyBlock, KeyBlockEntry, common_prefix_len, encode_block, encoded_entries_bytes,
 };
-use crate::cpu_cost;
+use crate::{
+    cpu_cost,
+    shared_block::{CheckpointBlocks, SharedBlock},
+};
 
 /// Maximum size of a block in bytes, unless it holds a single larger entry or has a long prefix: see
 /// [`block_capacity_bytes`]. With its `Arc` reference counts, a full block matches a size class of common allocators.
@@ -43,7 +46,7 @@ type BlockSeparator = SmallVec<[u8; 64]>;
 /// 5. The entries of a new block with several keys do not exceed its [`block_capacity_bytes`].
 #[derive(Clone, Debug, Default)]
 pub(crate) struct PackedMap {
-    blocks: OrdMap<BlockSeparator, Arc<[u8]>>,
+    blocks: OrdMap<BlockSeparator, SharedBlock<[u8]>>,
     len: usize,
 }
 
@@ -77,7 +80,7 @@ impl PackedMap {
         if let Ok(at) = at
             && let position = block.content_range(at)
             && position.len() == content.len()
-            && let Some(bytes) = Arc::get_mut(bytes)
+            && let Some(bytes) = bytes.unique_buffer()
         {
             return bytes[position].copy_from_slice(content);
         }
@@ -92,7 +95,7 @@ impl PackedMap {
         }
 
         let separator = separator.clone();
-        let bytes = Arc::clone(bytes);
+        let bytes = bytes.clone();
         let mut entries: Vec<_> = KeyBlock::new(&bytes).entries().collect();
         match at {
             Ok(at) => entries[at].content = content,
@@ -128,7 +131,7 @@ impl PackedMap {
         }
 
         let separator = separator.clone();
-        let bytes = Arc::clone(bytes);
+        let bytes = bytes.clone();
         let mut entries: Vec<_> = KeyBlock::new(&bytes).entries().collect();
         entries.remove(at);
         self.replace_block(separator, &entries);
@@ -162,7 +165,7 @@ impl PackedMap {
     fn apply_to_block<K: AsRef<[u8]>>(&mut self, changes: &[(K, Option<Vec<u8>>)]) {
         let (separator, bytes) = self.blocks.get_prev(changes[0].0.as_ref()).expect("the map has blocks");
         let separator = separator.clone();
-        let bytes = Arc::clone(bytes);
+        let bytes = bytes.clone();
         let block = KeyBlock::new(&bytes);
         let mut entries = Vec::with_capacity(block.len() + changes.len());
         let mut at = 0;
@@ -216,7 +219,7 @@ impl PackedMap {
     /// rebuilt.
     pub(crate) fn take_range(&mut self, from: &[u8], until: Option<&[u8]>) -> Self {
         let owned =
-            |(separator, block): (&BlockSeparator, &Arc<[u8]>)| (separator.clone(), Arc::clone(block));
+            |(separator, block): (&BlockSeparator, &SharedBlock<[u8]>)| (separator.clone(), block.clone());
         let blocks: Vec<_> = self.blocks_in_range(from, until).map(owned).collect();
         let mut taken = Self::default();
         let mut is_first_removed = false;
@@ -276,7 +279,7 @@ impl PackedMap {
         &'a self,
         from: &[u8],
         until: Option<&[u8]>,
-    ) -> impl DoubleEndedIterator<Item = (&'a BlockSeparator, &'a Arc<[u8]>)> + use<'a> {
+    ) -> impl DoubleEndedIterator<Item = (&'a BlockSeparator, &'a SharedBlock<[u8]>)> + use<'a> {
         let begin = self.blocks.get_prev(from).map_or(&[][..], |(separator, _)| &separator[..]);
         let end = until.map_or(Bound::Unbounded, |until| Bound::Excluded(until.max(begin)));
         let is_empty = until.is_some_and(|until| until <= from);
@@ -288,7 +291,7 @@ impl PackedMap {
     /// still grow.
     fn merge_small_block(&mut self, separator: BlockSeparator, entries: &[KeyBlockEntry<'_>], bytes: usize) {
         let owned =
-            |(separator, block): (&BlockSeparator, &Arc<[u8]>)| (separator.clone(), Arc::clone(block));
+            |(separator, block): (&BlockSeparator, &SharedBlock<[u8]>)| (separator.clone(), block.clone());
         let after = (Bound::Excluded(&separator[..]), Bound::Unbounded);
         let after = self.blocks.range::<_, [u8]>(after).next().map(owned);
         let before = (Bound::Unbounded, Bound::Excluded(&separator[..]));
@@ -350,22 +353,22 @@ impl PackedMap {
 
     /// Returns all blocks for a checkpoint, without copying them.
     pub(crate) fn blocks(&self) -> impl Iterator<Item = Bytes> {
-        self.blocks.values().map(|block| Bytes::from_owner(Arc::clone(block)))
+        self.blocks.values().map(|block| Bytes::from_owner(block.clone()))
     }
 
     /// Restores the map from the blocks with these lengths at the start of `blocks`. Returns `None` if it is too short.
-    pub(crate) fn from_checkpoint_blocks(blocks: &mut Bytes, lengths: Vec<usize>) -> Option<Self> {
+    pub(crate) fn from_checkpoint_blocks(blocks: &mut CheckpointBlocks, lengths: Vec<usize>) -> Option<Self> {
         let mut packed = Self::default();
         let mut last = None;
         for length in lengths {
-            let bytes = (length <= blocks.len()).then(|| blocks.split_to(length))?;
+            let bytes = blocks.next_block::<[u8]>(length)?;
             let block = KeyBlock::new(&bytes);
             let separator = last.map_or_else(BlockSeparator::new, |last: Vec<u8>| {
                 shortest_separator(&last, &block.entry(0).key())
             });
             last = Some(block.entry(block.len() - 1).key());
             packed.len += block.len();
-            packed.blocks.insert(separator, bytes[..].into());
+            packed.blocks.insert(separator, bytes);
         }
         Some(packed)
     }

@@ -11,9 +11,9 @@
 //! The keys are sorted and share the prefix, so each entry stores only its key's suffix. A write creates a new block,
 //! usually by copying the old one ([`KeyBlock::with_entry`]).
 
-use std::{cmp::Ordering, ops::Range, sync::Arc};
+use std::{cmp::Ordering, ops::Range};
 
-use crate::cpu_cost;
+use crate::{cpu_cost, shared_block::SharedBlock};
 
 /// Size of a block header in bytes.
 pub(super) const HEADER_BYTES: usize = 4;
@@ -149,7 +149,7 @@ impl<'a> KeyBlock<'a> {
         position: Result<usize, usize>,
         key: &[u8],
         content: &[u8],
-    ) -> Option<Arc<[u8]>> {
+    ) -> Option<SharedBlock<[u8]>> {
         let suffix = key.strip_prefix(self.prefix()).filter(|_| self.len() > 1)?;
         let mut entry = Vec::with_capacity(OVERHEAD_BYTES + suffix.len() + content.len());
         put_entry(&mut entry, suffix.len(), |out| out.extend_from_slice(suffix), content);
@@ -157,12 +157,12 @@ impl<'a> KeyBlock<'a> {
     }
 
     /// Returns a copy of this block without the entry at `at`. The block must have at least two entries.
-    pub(super) fn without_entry(self, at: usize) -> Arc<[u8]> {
+    pub(super) fn without_entry(self, at: usize) -> SharedBlock<[u8]> {
         self.splice(at..at + 1, None)
     }
 
     /// Returns a copy of this block in which the entries in `replaced` are replaced by one encoded entry, or removed.
-    fn splice(self, replaced: Range<usize>, entry: Option<&[u8]>) -> Arc<[u8]> {
+    fn splice(self, replaced: Range<usize>, entry: Option<&[u8]>) -> SharedBlock<[u8]> {
         cpu_cost::charge_bytes(self.size_bytes() / 4);
         let ends = HEADER_BYTES + self.u16_at(2);
         let entries = &self.0[ends + 2 * self.len()..];
@@ -210,7 +210,7 @@ pub(super) fn common_prefix_len(entries: &[KeyBlockEntry<'_>]) -> usize {
 }
 
 /// Encodes a block from these entries, which must be sorted by key and not empty.
-pub(super) fn encode_block(entries: &[KeyBlockEntry<'_>]) -> Arc<[u8]> {
+pub(super) fn encode_block(entries: &[KeyBlockEntry<'_>]) -> SharedBlock<[u8]> {
     let first = &entries[0];
     let common = common_prefix_len(entries);
     let bytes = HEADER_BYTES + common + encoded_entries_bytes(entries, common);

@@ -160,7 +160,7 @@ impl StateMachine {
     pub(crate) fn abort_transaction(&mut self, id: TransactionId) -> Option<StagedTransaction> {
         let producers = self.producers_of(id);
         let transaction = self.staging.remove(id)?;
-        self.last_record_expiry_index = self.entry_index;
+        self.last_abort_index = self.entry_index;
 
         let kept_ranges_max = match transaction.owner {
             TransactionOwner::Producer(owner) if self.producers.name(owner).is_some() => OWNER_ABORTS_MAX,

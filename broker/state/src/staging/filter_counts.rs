@@ -8,6 +8,7 @@
 //!
 //! The partition of a record without a key depends on its offset, which only the commit assigns. So the last case also
 //! applies to a partitioned group if some records of a part have keys, and others do not.
+//! It also applies beyond [`COUNTS_MAX`].
 
 use std::num::NonZeroU32;
 
@@ -15,6 +16,10 @@ use sequor_protocol::{GROUP_HEADER, MatchedRecordOffsets, Offset, RecordFilter, 
 use serde::{Deserialize, Serialize};
 
 use crate::{cpu_cost, state_hash::StateHash};
+
+/// Maximum number of pairs of a part and a filter that one commit counts. The work of a commit would otherwise grow
+/// with the product of its topics and the groups.
+pub(crate) const COUNTS_MAX: usize = 1 << 14;
 
 /// The records of a part that match one filter. Positions count the part's records from 0.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -39,7 +44,17 @@ impl MatchCount {
         }
     }
 
-    fn add(&mut self, later: Self) {
+    /// Turns the positions into offsets, given that of the part's first record.
+    pub(crate) fn placed_at(self, first: Offset) -> Self {
+        Self {
+            first_position: first.0 + self.first_position,
+            end_position: first.0 + self.end_position,
+            ..self
+        }
+    }
+
+    /// Adds at least one later record.
+    pub(crate) fn add(&mut self, later: Self) {
         if self.record_count == 0 {
             self.first_position = later.first_position;
         }
@@ -71,7 +86,7 @@ pub(crate) struct FilterCounts {
 
 /// Returns whether the keys or headers of records decide how many of them a group with this filter has to process.
 pub(crate) fn depends_on_records(filter: &RecordFilter) -> bool {
-    filter.topic.is_none() || filter.keys.is_some() || filter.partition.is_some()
+    filter.selects_all_topics() || filter.keys.is_some() || filter.partition.is_some()
 }
 
 impl FilterCounts {
@@ -138,7 +153,7 @@ impl FilterCounts {
         }
 
         let depends_on_keys = self.has_keyed_record && (partition.is_some() || filter.keys.is_some());
-        if depends_on_keys || filter.topic.is_none() && self.has_provenance_header {
+        if depends_on_keys || filter.selects_all_topics() && self.has_provenance_header {
             return None;
         }
         let number = filter.partition.map_or(0, |partition| u64::from(partition.number));

@@ -6,19 +6,18 @@ use serde::{Deserialize, Serialize};
 
 use crate::{append::batch_chain::BatchChain, state_hash::StateHash};
 
-/// Consecutive batches of a topic. Its first records may be trimmed: see
-/// [`Topic::first_offset`](super::topic::Topic::first_offset).
+/// Consecutive batches of a topic. It can start within its first batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Extent {
     /// The topic offset of the first record.
     pub first_topic_offset: Offset,
     /// The topic offset after the last record.
     pub end_topic_offset: Offset,
-    /// A lower bound for the log offset of the first record that is not trimmed.
+    /// The log offset of the first record.
     pub first_log_offset: Offset,
     /// The log offset after the last record.
     pub end_log_offset: Offset,
-    /// A lower bound for the entries that hold the records that are not trimmed. The log is retained from there.
+    /// The first entry that holds one of the records. The log is retained from there.
     pub first_entry_index: Index,
     /// The log time of the first batch, in milliseconds.
     pub first_log_time_ms: u64,
@@ -42,6 +41,22 @@ impl Extent {
     #[must_use]
     pub fn stored_bytes(&self) -> u64 {
         self.chain.total_bytes.into()
+    }
+
+    /// Returns one extent with the batches of this one and of `next`, whose chain must lead to this one. Returns `None`
+    /// if the chain would be too long.
+    pub(super) fn merged_with(&self, next: &Self, chain_bytes_max: u32) -> Option<Self> {
+        Some(Self {
+            first_topic_offset: self.first_topic_offset,
+            first_log_offset: self.first_log_offset,
+            // Staged batches can be older than those that were appended before their commit.
+            first_entry_index: self.first_entry_index.min(next.first_entry_index),
+            first_log_time_ms: self.first_log_time_ms,
+            last_log_time_ms: self.last_log_time_ms.max(next.last_log_time_ms),
+            chain: self.chain.with_chain_appended(next.chain, chain_bytes_max)?,
+            max_timestamp: self.max_timestamp.max(next.max_timestamp),
+            ..*next
+        })
     }
 
     pub(super) fn state_hash(&self) -> StateHash {

@@ -13,5 +13,8 @@
 //! checkpoints, snapshots, repairs and backups include them, and replaying the log rebuilds them.
 
 pub mod extent;
+pub mod removals;
+pub(crate) mod retention_change;
+pub mod retention_rules;
 pub mod topic;
 pub mod topic_table;

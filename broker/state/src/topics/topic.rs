@@ -4,16 +4,18 @@ use std::sync::Arc;
 
 use imbl::OrdMap;
 use sequor_injected_bugs::inject_bug;
-use sequor_protocol::{BatchLocation, Offset, TopicId, TopicInfo, TopicRetention};
+use sequor_protocol::{BatchLocation, Offset, RetentionRule, TopicId, TopicInfo, TopicRetention};
 use sequor_wal::Index;
 use serde::{Deserialize, Serialize};
 
-use super::extent::Extent;
+use super::{extent::Extent, retention_rules::RetentionRules};
 use crate::{append::batch_chain::BatchChain, cpu_cost, staging::table::Run, state_hash::StateHash};
 
 /// Retention removes whole extents. An extent therefore covers at most the topic's age or size limit divided by this.
 /// The leader splits an extent that was written under a higher limit ([`SplitExtent`](crate::ops::SplitExtent)).
 const EXTENTS_PER_LIMIT: u64 = 8;
+/// Maximum number of extents that a size limit removes at once. The leader trims the rest in later entries.
+const REMOVED_EXTENTS_MAX: usize = 64;
 
 /// A topic: its range of offsets, its retention, and the extents that hold its records.
 ///
@@ -25,27 +27,18 @@ const EXTENTS_PER_LIMIT: u64 = 8;
 #[derive(Clone, Debug)]
 pub struct Topic {
     id: TopicId,
+    own_retention: TopicRetention,
     retention: TopicRetention,
     first_offset: Offset,
     end_offset: Offset,
     stored_bytes: u64,
     last_removed_record_index: Index,
-    /// The log offset after the last extent that was removed.
-    removed_extents_end: Offset,
+    removed_end_log_offset: Offset,
     older_extents: OrdMap<Offset, Arc<Extent>>,
     newest_extent: Option<Extent>,
     older_extents_hash: StateHash,
     /// The table derives this from the names of its topics.
     subtopic_count: u32,
-}
-
-/// The point from which the leader must trim or split a topic's oldest extent.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum TrimDeadline {
-    /// When the log is to be trimmed past this offset.
-    LogOffset(Offset),
-    /// At this log time, in milliseconds.
-    LogTime(u64),
 }
 
 /// A batch, or a run of staged batches, that is appended to a topic.
@@ -61,24 +54,26 @@ pub(crate) struct AppendedRun {
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct EncodedTopic {
     id: TopicId,
+    own_retention: TopicRetention,
     retention: TopicRetention,
     first_offset: Offset,
     end_offset: Offset,
     last_removed_record_index: Index,
-    removed_extents_end: Offset,
+    removed_end_log_offset: Offset,
     extents: Vec<Extent>,
 }
 
 impl Topic {
-    pub(super) fn new(id: TopicId, retention: TopicRetention) -> Self {
+    pub(super) fn new(id: TopicId, own_retention: TopicRetention, retention: TopicRetention) -> Self {
         Self {
             id,
+            own_retention,
             retention,
             first_offset: Offset::default(),
             end_offset: Offset::default(),
             stored_bytes: 0,
             last_removed_record_index: 0,
-            removed_extents_end: Offset::default(),
+            removed_end_log_offset: Offset::default(),
             older_extents: OrdMap::default(),
             newest_extent: None,
             older_extents_hash: StateHash::default(),
@@ -92,7 +87,14 @@ impl Topic {
         self.id
     }
 
-    /// Returns how long the topic keeps its records.
+    /// Returns the topic's own setting.
+    #[must_use]
+    pub fn own_retention(&self) -> TopicRetention {
+        self.own_retention
+    }
+
+    /// Returns how long the topic keeps its records. It may be outdated while the table
+    /// [resolves new rules](super::topic_table::TopicTable::is_resolving_retention).
     #[must_use]
     pub fn retention(&self) -> TopicRetention {
         self.retention
@@ -122,15 +124,15 @@ impl Topic {
         self.last_removed_record_index
     }
 
-    /// Returns an upper bound for the log offset after the last removed record, or 0 if none was removed.
+    /// Returns the log offset after the last removed record, or 0. It is an upper bound while an extent is partly trimmed.
+    pub(super) fn removed_end_log_offset(&self) -> Offset {
+        self.removed_end_log_offset
+    }
+
+    /// Returns whether the oldest extent starts with removed records. The leader then reads it, and splits them off.
     #[must_use]
-    pub fn removed_end_log_offset(&self) -> Offset {
-        match self.oldest_extent() {
-            Some(oldest) if oldest.first_topic_offset < self.first_offset => Offset(
-                oldest.end_log_offset.0.saturating_sub(oldest.end_topic_offset.0 - self.first_offset.0),
-            ),
-            _ => self.removed_extents_end,
-        }
+    pub fn has_partly_trimmed_extent(&self) -> bool {
+        self.oldest_extent().is_some_and(|oldest| oldest.first_topic_offset < self.first_offset)
     }
 
     /// Returns the number of subtopics.
@@ -160,6 +162,16 @@ impl Topic {
         self.older_extents.get_min().map(|(_, extent)| &**extent).or(self.newest_extent.as_ref())
     }
 
+    pub(crate) fn newest_extent(&self) -> Option<&Extent> {
+        self.newest_extent.as_ref()
+    }
+
+    /// Returns the extent that ends at this topic offset, if another one follows it.
+    #[must_use]
+    pub fn extent_before(&self, offset: Offset) -> Option<&Extent> {
+        self.older_extents.get(&offset).map(|extent| &**extent)
+    }
+
     /// Returns the first extent for which `is_reached` holds, with a binary search. It must hold for all later ones.
     pub fn find_extent(&self, is_reached: impl Fn(&Extent) -> bool) -> Option<&Extent> {
         let mut offsets = self.first_offset.0..self.end_offset.0;
@@ -176,31 +188,42 @@ impl Topic {
         found
     }
 
-    pub(crate) fn describe(&self, name: &str) -> TopicInfo {
-        let Self { id, retention, first_offset: first, end_offset: end, stored_bytes: bytes, .. } = *self;
+    pub(super) fn describe(&self, name: &str, rules: &RetentionRules) -> TopicInfo {
+        let (prefix, retention) = rules.longest_match(name);
+        let Self { id, first_offset: first, end_offset: end, stored_bytes: bytes, .. } = *self;
         let last_write_ms = self.newest_extent.map(|newest| newest.last_written_at_ms);
         TopicInfo {
             name: name.to_owned(),
             id,
             first,
             end,
-            retention,
+            retention: self.own_retention,
+            effective_retention: rules.resolve(name, self.own_retention),
+            retention_rule: RetentionRule { prefix: prefix.to_owned(), retention },
             bytes,
             last_write_ms,
             subtopic_count: self.subtopic_count,
         }
     }
 
-    pub(super) fn trim_deadline(&self) -> Option<TrimDeadline> {
+    /// Returns the log time in milliseconds from which the leader must trim or split the oldest extent.
+    pub(super) fn trim_deadline_ms(&self) -> Option<u64> {
         let oldest = self.oldest_extent()?;
-        match self.retention {
-            TopicRetention::Log => Some(TrimDeadline::LogOffset(oldest.first_log_offset)),
-            TopicRetention::Own { .. } if self.needs_split_by_size(oldest) => Some(TrimDeadline::LogTime(0)),
-            TopicRetention::Own { age_ms, .. } => {
-                let step_end_ms = oldest.first_log_time_ms.saturating_add(age_ms? / EXTENTS_PER_LIMIT);
-                Some(TrimDeadline::LogTime(oldest.last_log_time_ms.min(step_end_ms).saturating_add(age_ms?)))
-            }
+        if oldest.first_topic_offset < self.first_offset
+            || self.reaches_size_limit_without(oldest.stored_bytes())
+            || self.needs_split_by_size(oldest)
+        {
+            return Some(0);
         }
+        let age_ms = self.retention.age_limit_ms()?;
+        let step_end_ms = oldest.first_log_time_ms.saturating_add(age_ms / EXTENTS_PER_LIMIT);
+        Some(oldest.last_log_time_ms.min(step_end_ms).saturating_add(age_ms))
+    }
+
+    /// Returns whether the size limit permits the removal of the oldest `bytes` bytes.
+    #[must_use]
+    pub fn reaches_size_limit_without(&self, bytes: u64) -> bool {
+        self.retention.size_limit_bytes().is_some_and(|limit| self.stored_bytes - bytes >= limit)
     }
 
     /// Returns whether the oldest extent has several batches, and keeps the topic over a step above its size limit.
@@ -212,21 +235,35 @@ impl Topic {
         has_several_batches && self.retention.size_limit_bytes().is_some_and(is_exceeded)
     }
 
-    /// Replaces the oldest extent by contiguous extents with the same readable records.
-    pub(crate) fn replace_oldest_extent(&mut self, parts: &[Extent]) {
-        let Some((last, earlier)) = parts.split_last() else { return };
-        // The parts omit the batches that are already trimmed.
-        self.removed_extents_end = self.removed_end_log_offset().min(parts[0].first_log_offset);
-        self.update_extent(self.first_offset, |oldest| *oldest = *last);
-        for part in earlier {
-            self.stored_bytes += part.stored_bytes();
-            self.older_extents_hash += part.state_hash();
-            self.older_extents.insert(part.end_topic_offset, Arc::new(*part));
-        }
-        self.enforce_size_limit();
+    /// Returns whether `parts` are valid, and have exactly the readable records of one extent.
+    pub(crate) fn is_split_of_extent(&self, parts: &[Extent]) -> bool {
+        let Some((first, last)) = parts.first().zip(parts.last()) else { return false };
+        self.extents_from(first.first_topic_offset).next().is_some_and(|whole| {
+            let is_valid = |part: &Extent| {
+                part.first_topic_offset < part.end_topic_offset
+                    && part.stored_bytes() <= whole.stored_bytes()
+                    && [part.first_log_time_ms, part.last_log_time_ms, whole.last_log_time_ms].is_sorted()
+            };
+            first.first_topic_offset == whole.first_topic_offset.max(self.first_offset)
+                && last.end_topic_offset == whole.end_topic_offset
+                && parts.is_sorted_by(|one, next| one.end_topic_offset == next.first_topic_offset)
+                && parts.iter().all(is_valid)
+        })
     }
 
-    pub(crate) fn append(&mut self, appended: AppendedRun, chain_bytes_max: u32) {
+    /// Replaces an extent by [its parts](Self::is_split_of_extent), if there are any.
+    pub(crate) fn split_extent(&mut self, parts: &[Extent]) {
+        let Some(last) = parts.last() else { return };
+        self.remove_extent(last.end_topic_offset);
+        parts.iter().for_each(|part| self.insert_extent(*part));
+    }
+
+    /// Lowers the upper bound for the log offset after the last removed record.
+    pub(crate) fn set_removed_end_log_offset(&mut self, end: Offset) {
+        self.removed_end_log_offset = self.removed_end_log_offset.min(end);
+    }
+
+    pub(super) fn append(&mut self, appended: AppendedRun, chain_bytes_max: u32) {
         let AppendedRun { run, log_offset, log_time_ms, written_at_ms } = appended;
         let end_topic_offset = self.end_offset.plus(run.record_count.into());
         let alone = Extent {
@@ -242,115 +279,115 @@ impl Topic {
             chain: run.chain,
         };
 
-        let merged = self.newest_extent.and_then(|newest| {
-            Some(Extent {
-                first_topic_offset: newest.first_topic_offset,
-                first_log_offset: newest.first_log_offset,
-                // Staged batches can be older than those that were appended before their commit.
-                first_entry_index: newest.first_entry_index.min(run.first_entry_index),
-                first_log_time_ms: newest.first_log_time_ms,
-                chain: newest.chain.with_chain_appended(run.chain, chain_bytes_max)?,
-                max_timestamp: newest.max_timestamp.max(run.max_timestamp),
-                ..alone
-            })
-        });
-        match merged.filter(|merged| self.fits_retention_granularity(merged)) {
-            Some(merged) => self.newest_extent = Some(merged),
-            None => self.push_extent(alone),
-        }
+        let newest = self.remove_extent(self.end_offset);
         self.end_offset = end_topic_offset;
-        self.stored_bytes += run.stored_bytes();
+        self.insert_or_merge(newest, alone, chain_bytes_max);
         self.enforce_size_limit();
+    }
+
+    /// Inserts an extent and its predecessor, as one extent if that is small enough.
+    fn insert_or_merge(&mut self, previous: Option<Extent>, extent: Extent, chain_bytes_max: u32) {
+        let merged = previous.and_then(|previous| previous.merged_with(&extent, chain_bytes_max));
+        match merged.filter(|merged| self.fits_retention_granularity(merged)) {
+            Some(merged) => self.insert_extent(merged),
+            None => previous.into_iter().chain([extent]).for_each(|extent| self.insert_extent(extent)),
+        }
     }
 
     fn fits_retention_granularity(&self, extent: &Extent) -> bool {
-        let fits =
-            |amount: u64, limit: Option<u64>| limit.is_none_or(|limit| amount <= limit / EXTENTS_PER_LIMIT);
-        fits(extent.stored_bytes(), self.retention.size_limit_bytes())
-            && fits(extent.last_log_time_ms - extent.first_log_time_ms, self.retention.age_limit_ms())
+        self.retention
+            .size_limit_bytes()
+            .is_none_or(|limit| extent.stored_bytes() <= limit / EXTENTS_PER_LIMIT)
+            && (self.retention.age_limit_ms().is_none() || self.expires_as_whole(extent))
     }
 
-    /// Adds an extent at the end. The caller updates `end_offset` and `stored_bytes`.
-    fn push_extent(&mut self, extent: Extent) {
-        if let Some(full) = self.newest_extent.replace(extent) {
-            self.older_extents_hash += full.state_hash();
-            self.older_extents.insert(full.end_topic_offset, Arc::new(full));
+    /// Returns whether the topic has an age limit that removes all records of this extent at once.
+    #[must_use]
+    pub fn expires_as_whole(&self, extent: &Extent) -> bool {
+        let span_ms = extent.last_log_time_ms - extent.first_log_time_ms;
+        self.retention.age_limit_ms().is_some_and(|age_ms| span_ms <= age_ms / EXTENTS_PER_LIMIT)
+    }
+
+    fn insert_extent(&mut self, extent: Extent) {
+        self.stored_bytes += extent.stored_bytes();
+        if extent.end_topic_offset == self.end_offset {
+            self.newest_extent = Some(extent);
+        } else {
+            self.older_extents_hash += extent.state_hash();
+            self.older_extents.insert(extent.end_topic_offset, Arc::new(extent));
         }
     }
 
-    fn enforce_size_limit(&mut self) {
-        let Some(limit) = self.retention.size_limit_bytes() else { return };
-        while let Some(oldest) =
-            self.oldest_extent().filter(|oldest| self.stored_bytes - oldest.stored_bytes() >= limit)
-        {
-            self.trim(oldest.end_topic_offset);
-        }
+    /// Removes the extent that ends at this topic offset, if there is one.
+    fn remove_extent(&mut self, end: Offset) -> Option<Extent> {
+        let extent = if end == self.end_offset {
+            self.newest_extent.take()?
+        } else {
+            let older = *self.older_extents.remove(&end)?;
+            self.older_extents_hash -= older.state_hash();
+            older
+        };
+        self.stored_bytes -= extent.stored_bytes();
+        Some(extent)
     }
 
-    pub(crate) fn set_retention(&mut self, retention: TopicRetention) {
-        self.retention = retention;
-        self.enforce_size_limit();
-    }
-
-    /// Removes the records before the topic offset `before`, which is at most the end offset.
-    pub(crate) fn trim(&mut self, before: Offset) {
-        let first = self.first_offset;
-        self.first_offset = first.max(before);
-        let removed =
-            self.extents_from(first).take_while(|extent| extent.first_topic_offset.max(first) < before);
-        self.last_removed_record_index = removed
-            .map(|extent| extent.last_batch_location().index)
-            .fold(self.last_removed_record_index, Index::max);
-
-        while let Some(&oldest) = self.oldest_extent().filter(|oldest| oldest.end_topic_offset <= before) {
-            cpu_cost::charge_units(2);
-            self.stored_bytes -= oldest.stored_bytes();
-            self.removed_extents_end = oldest.end_log_offset;
-            match self.older_extents.remove(&oldest.end_topic_offset) {
-                Some(_) => self.older_extents_hash -= oldest.state_hash(),
-                None => {
-                    self.newest_extent = None;
-                    inject_bug!(TopicOffsetReused, *self = Self::new(self.id, self.retention));
+    pub(crate) fn enforce_size_limit(&mut self) {
+        for _ in 0..REMOVED_EXTENTS_MAX {
+            match self.oldest_extent() {
+                Some(oldest) if self.reaches_size_limit_without(oldest.stored_bytes()) => {
+                    self.trim(oldest.end_topic_offset);
                 }
+                _ => return,
             }
         }
     }
 
-    /// Records the log offset of the first readable record, and the first entry that the rest of its extent needs.
-    pub(crate) fn set_first_record_location(&mut self, log_offset: Offset, index: Index) {
-        self.update_extent(self.first_offset, |oldest| {
-            oldest.first_log_offset = log_offset;
-            oldest.first_entry_index = index;
-        });
+    /// Sets the topic's own retention, and the one that applies. It removes no record yet.
+    pub(super) fn set_retention(&mut self, own_retention: TopicRetention, retention: TopicRetention) {
+        self.own_retention = own_retention;
+        self.retention = retention;
     }
 
-    /// Records that the readable batches of the extent that contains `offset` were copied to this location.
-    pub(crate) fn relocate_extent(&mut self, offset: Offset, location: BatchLocation) {
-        self.update_extent(offset, |extent| {
-            extent.chain = BatchChain::new(location);
-            extent.first_entry_index = location.index;
-        });
+    /// Removes the records before the topic offset `before`, which is at most the end offset.
+    pub(crate) fn trim(&mut self, before: Offset) {
+        while let Some(&oldest) = self.oldest_extent().filter(|_| self.first_offset < before) {
+            cpu_cost::charge_units(2);
+            self.first_offset = before.min(oldest.end_topic_offset);
+            self.record_copy_of_removed_records(oldest.last_batch_location().index);
+            let kept_records = oldest.end_topic_offset.0 - self.first_offset.0;
+            self.removed_end_log_offset = Offset(oldest.end_log_offset.0.saturating_sub(kept_records));
+            if kept_records == 0 {
+                self.remove_extent(oldest.end_topic_offset);
+            }
+        }
+        inject_bug!(
+            TopicOffsetReused,
+            if self.newest_extent.is_none() {
+                *self = Self::new(self.id, self.own_retention, self.retention);
+            }
+        );
+    }
+
+    /// Records that the batches of the extent that contains `offset` were copied to `location`. If the copy has a
+    /// `link` to the previous extent, the two are merged, which undoes the splits of earlier relocations.
+    pub(crate) fn relocate_extent(
+        &mut self,
+        offset: Offset,
+        location: BatchLocation,
+        link: Option<BatchLocation>,
+        chain_bytes_max: u32,
+    ) {
+        let Some(&original) = self.extents_from(offset).next() else { return };
+        self.remove_extent(original.end_topic_offset);
+        let copy = Extent { chain: BatchChain::new(location), first_entry_index: location.index, ..original };
+        let is_linked = self.extent_before(copy.first_topic_offset).map(Extent::last_batch_location) == link;
+        let previous = is_linked.then(|| self.remove_extent(copy.first_topic_offset)).flatten();
+        self.insert_or_merge(previous, copy, chain_bytes_max);
     }
 
     /// Records that the entry `index` has a copy of removed records, which delays their erasure.
     pub(crate) fn record_copy_of_removed_records(&mut self, index: Index) {
-        self.last_removed_record_index = index;
-    }
-
-    /// Applies `change` to the extent that contains `offset`, if there is one. `change` must keep the end offset.
-    fn update_extent(&mut self, offset: Offset, change: impl FnOnce(&mut Extent)) {
-        let Some(&before) = self.extents_from(offset).next() else { return };
-        let mut after = before;
-        change(&mut after);
-        self.stored_bytes = self.stored_bytes - before.stored_bytes() + after.stored_bytes();
-
-        if after.end_topic_offset == self.end_offset {
-            self.newest_extent = Some(after);
-        } else {
-            self.older_extents_hash -= before.state_hash();
-            self.older_extents_hash += after.state_hash();
-            self.older_extents.insert(after.end_topic_offset, Arc::new(after));
-        }
+        self.last_removed_record_index = self.last_removed_record_index.max(index);
     }
 
     /// Returns the hash of everything but the name.
@@ -361,7 +398,7 @@ impl Topic {
         let mut extents = self.older_extents_hash;
         extents += self.newest_extent.as_ref().map(Extent::state_hash).unwrap_or_default();
 
-        let is_own = u64::from(self.retention != TopicRetention::Log);
+        let is_own = u64::from(self.own_retention != TopicRetention::Inherited);
         let Self { id, first_offset, end_offset, stored_bytes, last_removed_record_index, .. } = *self;
         StateHash::of_numbers([
             id.0,
@@ -372,7 +409,7 @@ impl Topic {
             end_offset.0,
             stored_bytes,
             last_removed_record_index,
-            self.removed_extents_end.0,
+            self.removed_end_log_offset.0,
             extents.0,
         ])
     }
@@ -409,11 +446,12 @@ impl From<&Topic> for EncodedTopic {
         let Topic { id, retention, first_offset, end_offset, last_removed_record_index, .. } = *topic;
         Self {
             id,
+            own_retention: topic.own_retention,
             retention,
             first_offset,
             end_offset,
             last_removed_record_index,
-            removed_extents_end: topic.removed_extents_end,
+            removed_end_log_offset: topic.removed_end_log_offset,
             extents: topic.extents_from(first_offset).copied().collect(),
         }
     }
@@ -424,16 +462,14 @@ impl From<EncodedTopic> for Topic {
         let EncodedTopic {
             id, retention, first_offset, end_offset, last_removed_record_index, extents, ..
         } = encoded;
-        let stored_bytes = extents.iter().map(Extent::stored_bytes).sum();
         let mut topic = Self {
             first_offset,
             end_offset,
-            stored_bytes,
             last_removed_record_index,
-            removed_extents_end: encoded.removed_extents_end,
-            ..Self::new(id, retention)
+            removed_end_log_offset: encoded.removed_end_log_offset,
+            ..Self::new(id, encoded.own_retention, retention)
         };
-        extents.into_iter().for_each(|extent| topic.push_extent(extent));
+        extents.into_iter().for_each(|extent| topic.insert_extent(extent));
         topic
     }
 }

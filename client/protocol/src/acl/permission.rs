@@ -59,7 +59,7 @@ impl AclPermission {
 pub enum TopicAccess {
     /// Reading its records.
     Read,
-    /// Appending records, which creates the topic with the log's retention if it does not exist.
+    /// Appending records, which creates the topic with an inherited retention if it does not exist.
     Append,
     /// Creating, altering, trimming and deleting it.
     Manage,

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use super::Rpc;
 use crate::{
     InvalidRequestPart, Offset, Rejection, SUBTOPIC_SEPARATOR, StreamKind, TopicId, TopicRetention,
-    check_parent_topic_name, check_topic_name,
+    UNNAMED_TOPIC, check_parent_topic_name, check_topic_name,
     limits::{SUBTOPICS_MAX, check_limit},
 };
 
@@ -26,7 +26,7 @@ pub struct ChangeTopicRequest {
 pub enum TopicChange {
     /// Creates the topic, unless it exists with this retention.
     Create(TopicRetention),
-    /// Replaces the retention, also that of the subtopics.
+    /// Replaces the retention, also that of the subtopics. The empty name selects the records without a topic.
     SetRetention(TopicId, TopicRetention),
     /// Removes the records before this topic offset.
     Trim(TopicId, Offset),
@@ -36,6 +36,8 @@ pub enum TopicChange {
     CreateWithSubtopics(TopicRetention, BTreeSet<String>),
     /// Creates those of the subtopics with these suffixes that do not exist.
     AddSubtopics(TopicId, BTreeSet<String>),
+    /// Like [`TopicChange::SetRetention`], but is rejected if it would shorten the retention that applies.
+    ExtendRetention(TopicId, TopicRetention),
 }
 
 impl TopicChange {
@@ -57,10 +59,12 @@ impl Rpc for ChangeTopicRequest {
     }
 
     fn check(&self) -> Result<(), Rejection> {
-        if let TopicChange::Trim(..) = self.change {
-            return check_topic_name(&self.name);
+        match self.change {
+            TopicChange::Trim(..) => return check_topic_name(&self.name),
+            TopicChange::SetRetention(..) | TopicChange::ExtendRetention(..)
+                if self.name == UNNAMED_TOPIC => {}
+            _ => check_parent_topic_name(&self.name)?,
         }
-        check_parent_topic_name(&self.name)?;
         self.change.subtopic_names(&self.name).zip(1..).try_for_each(|(name, count)| {
             check_limit(InvalidRequestPart::Subtopics, count, SUBTOPICS_MAX)?;
             check_topic_name(&name)

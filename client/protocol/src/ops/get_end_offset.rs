@@ -4,7 +4,8 @@ use serde::{Deserialize, Serialize};
 
 use super::Rpc;
 use crate::{
-    InvalidRequestPart, Offset, Rejection, Revision, StreamKind, Timeline, TopicId, check_topic_name,
+    InvalidRequestPart, Offset, Rejection, RemovalId, Revision, StreamKind, Timeline, TopicId,
+    check_topic_name,
 };
 
 /// Requests the end offset of the log, or of a topic, at a given point.
@@ -28,9 +29,11 @@ pub enum OffsetSpec {
     /// The lookup uses the cluster time at which each record was written. If the clocks were set back, these times are
     /// not monotonic. The result is then any offset at which they cross the requested time: the record before it was
     /// written earlier, or is trimmed.
+    ///
+    /// Before the brokers' window, a log offset can be up to ten minutes early. The response has the current revision.
     Time(u64),
     /// The point at which the record at this log offset was written, including the key writes of its own transaction.
-    /// The end offset stands for the present.
+    /// The end offset stands for the present. Without a topic, an offset before the brokers' window is rejected.
     Offset(Offset),
     /// A step in the search for the first record whose producer has given it at least this timestamp. The result is
     /// `from` or a later offset, and no record between the two qualifies. It is usually the start of the batch with
@@ -69,7 +72,7 @@ impl Rpc for GetEndRequest {
 /// The committed offset range of the log or a topic, and the revision, at one point.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LogBounds {
-    /// The first offset that is currently readable.
+    /// The first offset that is currently readable. In the log, later records of other topics may be removed.
     pub first: Offset,
     /// The end offset (exclusive) at that point.
     pub end: Offset,
@@ -79,4 +82,6 @@ pub struct LogBounds {
     pub timeline: Timeline,
     /// The id of the topic, if the request names one that exists.
     pub topic_id: Option<TopicId>,
+    /// The newest removal of records from any topic.
+    pub last_removal: RemovalId,
 }

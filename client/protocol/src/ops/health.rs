@@ -171,6 +171,37 @@ pub struct RetentionStatus {
     pub is_reclaiming: bool,
     /// Whether the broker has a checkpoint and the log that it needs. A backup and a snapshot require that.
     pub has_usable_checkpoint: bool,
+    /// How much of the volume the retained data takes, if the broker knows its free space.
+    pub space: Option<SpaceStatus>,
+    /// The bytes that relocations have written in the entries that the broker has applied since it started.
+    pub relocated_bytes: u64,
+}
+
+/// How much more data a broker can retain.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SpaceStatus {
+    /// The size in bytes of the retained records, values, key history and staged batches.
+    pub live_bytes: u64,
+    /// The broker rejects appends above this many live bytes, about three quarters of its log and its free space.
+    pub live_bytes_max: u64,
+    /// By how many bytes per hour the live data has grown in the last one to two hours, or since the broker started.
+    pub growth_bytes_per_hour: u64,
+    /// What the broker does about its free space.
+    pub pressure: SpacePressure,
+}
+
+/// How scarce the disk space of a broker is. Each level includes the measures of the lower ones.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum SpacePressure {
+    /// The broker reclaims space only before its window, and copies at most one byte per byte freed.
+    #[default]
+    Normal,
+    /// The broker also reclaims space within its window, and copies up to four bytes per byte freed.
+    Short,
+    /// Appends wait until the broker has reclaimed space.
+    Backpressure,
+    /// Appends are rejected until less data is retained.
+    Full,
 }
 
 /// The part of a broker's log that one holder keeps.
@@ -178,21 +209,21 @@ pub struct RetentionStatus {
 pub struct LogPin {
     /// What needs the segments.
     pub holder: LogPinHolder,
-    /// The size of the segments in bytes. All holders but [`LogPinHolder::Records`] count only segments without
-    /// readable records of the log, and several holders can keep the same ones.
+    /// The size of the segments in bytes. All holders but [`LogPinHolder::Window`] count only segments before the
+    /// window, and several holders can keep the same ones.
     pub bytes: u64,
 }
 
 /// Something that needs old log entries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum LogPinHolder {
-    /// The records that are not trimmed, and the active segment.
-    Records,
+    /// The newest entries, which a broker keeps in place whether or not their data is retained.
+    Window,
     /// The changes and old values of keys that clients can still read. See [`RetainRequest`](super::RetainRequest).
     KeyHistory,
     /// The current values of keys.
     Values,
-    /// The records that topics keep after the log was trimmed.
+    /// The records that topics keep, and those without a topic.
     Topics,
     /// The checkpoints from which the broker could restart.
     Checkpoints,
@@ -207,13 +238,13 @@ pub enum LogPinHolder {
 impl LogPinHolder {
     /// The results of [`LogPinHolder::metric_label`].
     pub const LABELS: [&str; 8] =
-        ["records", "key_history", "values", "topics", "checkpoints", "snapshot", "backup", "transactions"];
+        ["window", "key_history", "values", "topics", "checkpoints", "snapshot", "backup", "transactions"];
 
     /// Returns the name of this kind of holder in metrics.
     #[must_use]
     pub fn metric_label(self) -> &'static str {
         match self {
-            Self::Records => "records",
+            Self::Window => "window",
             Self::KeyHistory => "key_history",
             Self::Values => "values",
             Self::Topics => "topics",

@@ -23,15 +23,18 @@ mod list_groups;
 mod list_leases;
 mod list_members;
 mod list_producers;
+mod list_retention_rules;
 mod list_topics;
 mod list_transactions;
 mod open_producer;
 mod open_session;
+mod preview_retention;
 mod query_or_abort_sequence;
 mod raise_feature_level;
 mod range;
 mod retire_producer;
 mod revoke_session;
+mod set_retention_rule;
 mod stage;
 mod subscribe;
 mod trim;
@@ -55,7 +58,7 @@ pub use get_status::{
 pub use health::{
     BrokerHealth, BrokerReadiness, CertificateExpiry, CertificateKind, ClockStatus, ConnectionRejectReason,
     ConnectionStats, DiskSpace, DuplicateProcess, LogPin, LogPinHolder, OperationPanicCount,
-    RejectedClientStats, RejectedPeer, RetentionStatus, SegmentResourceKind,
+    RejectedClientStats, RejectedPeer, RetentionStatus, SegmentResourceKind, SpacePressure, SpaceStatus,
 };
 pub use keep_alive::{KeepAliveRequest, KeepAliveResponse};
 pub use key_version_retention::{RetainRequest, RetainResponse};
@@ -66,16 +69,22 @@ pub use list_members::{
     EncodedInitialConfig, ListMembersRequest, ListMembersResponse, MemberInfo, MemberRole, SnapshotProgress,
 };
 pub use list_producers::{ListProducersRequest, ProducerPage};
+pub use list_retention_rules::ListRetentionRulesRequest;
 pub use list_topics::{ListTopicsRequest, ListTopicsResponse};
 pub use list_transactions::{ListTransactionsRequest, ListTransactionsResponse, TransactionInfo};
 pub use open_producer::{BatchMetadata, OpenProducerRequest, ProducerInfo};
 pub use open_session::{OpenSessionRequest, SessionPurpose};
+pub use preview_retention::{
+    DeletionEstimate, PreviewCursor, PreviewRetentionRequest, PreviewRetentionResponse, RetentionPreview,
+    RetentionScope,
+};
 pub use query_or_abort_sequence::{ResolveRequest, SequenceOutcome};
 pub use raise_feature_level::{FeatureLevelError, RaiseFeatureLevelRequest};
 pub use range::{RangeRequest, RangeResult};
 pub use retire_producer::{RetireRequest, RetireResponse};
 pub use revoke_session::RevokeRequest;
 use serde::{Serialize, de::DeserializeOwned};
+pub use set_retention_rule::SetRetentionRuleRequest;
 pub use stage::{StageRequest, StageTarget};
 pub use subscribe::{HashPartition, RecordFilter, SubscribeRequest, SubscriptionBatches};
 pub use trim::{TrimRequest, TrimResponse};
@@ -85,7 +94,7 @@ pub use txn::{
 pub use watch::{KeyChange, WatchBatch, WatchQuery, WatchResponse};
 
 use super::{
-    LeaderChanged, Member, Rejection, StreamKind, TopicInfo,
+    LeaderChanged, Member, Rejection, RetentionRule, StreamKind, TopicInfo,
     encoding::{decode_exact, decode_prefix, encode_into},
 };
 
@@ -327,6 +336,9 @@ ops! {
     0x0029 RaiseFeatureLevel(RaiseFeatureLevelRequest) => u16,
     0x002a Stage(StageRequest) => AppendResponse,
     0x002b ListTransactions(ListTransactionsRequest) => ListTransactionsResponse,
+    0x002c SetRetentionRule(SetRetentionRuleRequest) => (),
+    0x002d ListRetentionRules(ListRetentionRulesRequest) => Vec<RetentionRule>,
+    0x002e PreviewRetention(PreviewRetentionRequest) => PreviewRetentionResponse,
 }
 
 impl Response {

@@ -7,8 +7,8 @@ use serde::{Deserialize, Serialize};
 
 use super::Rpc;
 use crate::{
-    InvalidRequestPart, Offset, ProducerId, Rejection, SUBTOPIC_SEPARATOR, StoredBatch, StreamKind, TopicId,
-    TopicPrefix,
+    InvalidRequestPart, Offset, ProducerId, Rejection, RemovalId, SUBTOPIC_SEPARATOR, StoredBatch,
+    StreamKind, TopicId, TopicPrefix,
     batch::Batch,
     check_topic_name,
     limits::{KEY_BYTES_MAX, check_limit, check_producer_name},
@@ -90,8 +90,11 @@ pub struct RecordFilter {
     pub topic: Option<String>,
     /// Whether the reader wants `topic` alone although it has subtopics. The subscription fails otherwise.
     pub omits_subtopics: bool,
-    /// Reads the topics with this prefix instead of the whole log. It excludes `topic`, and groups cannot use it.
+    /// Reads the topics with this prefix instead of the whole log. It excludes `topic`.
     pub topic_prefix: Option<TopicPrefix>,
+    /// A reader of several topics skips the records of the removals up to this one. It fails if a later removal may
+    /// have taken a record that it has not read. A reader of one topic skips nothing.
+    pub last_skipped_removal: RemovalId,
 }
 
 impl RecordFilter {
@@ -107,7 +110,7 @@ impl RecordFilter {
     pub fn topic(name: impl Into<String>) -> Self {
         let name = name.into();
         if let Some(prefix) = name.strip_suffix('*') {
-            let prefix = TopicPrefix { prefix: prefix.to_owned(), skips_removed_before: Offset(0) };
+            let prefix = TopicPrefix { prefix: prefix.to_owned() };
             return Self { topic_prefix: Some(prefix), ..Self::default() };
         }
         let stored = partition::stored_name(&name);
@@ -140,17 +143,39 @@ impl RecordFilter {
         Self { producer: None, keys: None, partition: None, ..self.clone() }
     }
 
-    /// Sets [`TopicPrefix::skips_removed_before`], if the filter has a topic prefix.
+    /// Sets [`RecordFilter::last_skipped_removal`]. With [`LogBounds::last_removal`](super::LogBounds::last_removal), a
+    /// reader skips what was removed before it started. With [`RemovalId::ALL`], it skips all removed records.
     #[must_use]
-    pub fn skipping_removed_before(mut self, offset: Offset) -> Self {
-        if let Some(prefix) = &mut self.topic_prefix {
-            prefix.skips_removed_before = offset;
-        }
-        self
+    pub fn skipping_removals_up_to(self, last_skipped_removal: RemovalId) -> Self {
+        Self { last_skipped_removal, ..self }
     }
 
-    /// Returns whether the filter matches every record of its topic, or of the log if it names no topic. The offsets of
-    /// the matching records then have no gaps.
+    /// Returns whether the filter reads the topic with this stored name.
+    #[must_use]
+    pub fn selects_topic(&self, name: &str) -> bool {
+        self.topic.as_deref().is_none_or(|topic| topic == name)
+            && self.topic_prefix.as_ref().is_none_or(|topics| topics.matches(name))
+    }
+
+    /// Returns whether the filter names neither a topic nor a prefix.
+    #[must_use]
+    pub fn selects_all_topics(&self) -> bool {
+        self.topic.is_none() && self.topic_prefix.is_none()
+    }
+
+    /// Returns whether both filters name the same topic or prefix, or neither names one.
+    #[must_use]
+    pub fn has_same_topics(&self, other: &Self) -> bool {
+        self.topic == other.topic && self.topic_prefix == other.topic_prefix
+    }
+
+    /// Returns whether a reader with this filter gets consecutive offsets.
+    #[must_use]
+    pub fn is_gapless(&self) -> bool {
+        self.matches_all() && (self.topic.is_some() || self.last_skipped_removal == RemovalId::NONE)
+    }
+
+    /// Returns whether the filter matches every record of its topic, or of the log if it names no topic.
     #[must_use]
     pub fn matches_all(&self) -> bool {
         self.producer.is_none()

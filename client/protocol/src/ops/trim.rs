@@ -5,11 +5,11 @@ use serde::{Deserialize, Serialize};
 use super::Rpc;
 use crate::{Offset, Rejection, StreamKind};
 
-/// Deletes the records before an offset, and lets the brokers reclaim their disk space. The offsets of the other
-/// records do not change. The request is idempotent.
+/// Deletes the records without a topic before a log offset, and lets the brokers reclaim the log up to there without
+/// regard to their window. The offsets of the other records do not change. The request is idempotent.
 ///
-/// The topics that have the log's retention are trimmed first, in later entries. Until then, the response has an
-/// earlier offset than was requested. The trim completes without further requests.
+/// The leader deletes the records in later entries. Until then, the response has an earlier offset than was requested.
+/// The trim completes without further requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TrimRequest {
     /// The first offset to keep, unless it is already trimmed.
@@ -19,10 +19,10 @@ pub struct TrimRequest {
     pub reclaim_now: bool,
 }
 
-/// The start of the log after a trim.
+/// The progress of a trim.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TrimResponse {
-    /// The first offset that can be read.
+    /// No record without a topic precedes this log offset.
     pub first: Offset,
 }
 

@@ -19,7 +19,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::{DecodeError, Namespace, StoredValue, kinds};
-use crate::{HashPartition, KeyValue, Offset, RecordFilter, Revision};
+use crate::{HashPartition, KeyValue, Offset, RecordFilter, RemovalId, Revision};
 
 /// The prefix of the producer names under which groups append their output records.
 pub const GROUP_PRODUCER_PREFIX: &str = "consumer/";
@@ -37,6 +37,9 @@ pub struct ConsumerGroupState {
     pub position: Offset,
     /// Selects the records that the group processes. It skips all others.
     pub filter: RecordFilter,
+    /// A group of several topics skips the records of the removals up to this one. The field of that name in `filter`
+    /// is unused, so that groups with the same selection have equal filters.
+    pub last_skipped_removal: RemovalId,
     /// Whether the offset was set explicitly and not reached by consuming. The brokers then restart their lag count.
     pub is_reset: bool,
     /// Whether the next member starts at the first remaining record, even if the offset is trimmed by then.
@@ -107,10 +110,16 @@ impl ConsumerGroupState {
     }
 
     /// Returns the value of the `sequor-group` header in the records that the group skips. A group that names a topic
-    /// skips none.
+    /// or a prefix skips none.
     #[must_use]
     pub fn skipped_provenance(&self) -> Option<&[u8]> {
-        self.filter.topic.is_none().then(|| self.parent_or_own_name().as_bytes())
+        self.filter.selects_all_topics().then(|| self.parent_or_own_name().as_bytes())
+    }
+
+    /// Returns the filter for a tail that reads the group's records, and skips the removals up to `removal`.
+    #[must_use]
+    pub fn tail_filter(&self, removal: RemovalId) -> RecordFilter {
+        self.filter.clone().skipping_removals_up_to(removal.max(self.last_skipped_removal))
     }
 
     /// Returns whether the group reads a whole topic, so that a difference of offsets is a number of its records.

@@ -38,6 +38,8 @@ pub struct TopicJson<'a> {
     pub bytes: u64,
     /// The result of [`format_retention`].
     pub retention: String,
+    /// Where the retention is set: `own`, `PREFIX*` or `default`.
+    pub retention_source: String,
     retention_ms: Option<u64>,
     retention_bytes: Option<u64>,
     /// When the newest record was written, in milliseconds since the Unix epoch.
@@ -72,9 +74,16 @@ impl TopicSummary {
         by_name.into_iter().map(|(name, partitions)| Self { name, partitions }).collect()
     }
 
-    /// Returns the retention, which all partitions share.
+    /// Returns the retention that applies, which all partitions share.
     pub fn retention(&self) -> TopicRetention {
-        self.partitions[0].retention
+        self.partitions[0].effective_retention
+    }
+
+    fn retention_source(&self) -> String {
+        match self.partitions[0].retention {
+            TopicRetention::Inherited => format_rule_prefix(&self.partitions[0].retention_rule.prefix),
+            TopicRetention::Own { .. } => "own".to_owned(),
+        }
     }
 
     /// Returns the number of readable records.
@@ -99,11 +108,17 @@ impl TopicSummary {
             records: self.record_count(),
             bytes: self.bytes(),
             retention: format_retention(self.retention()),
+            retention_source: self.retention_source(),
             retention_ms: self.retention().age_limit_ms(),
             retention_bytes: self.retention().size_limit_bytes(),
             last_write_ms: self.partitions.iter().filter_map(|it| it.last_write_ms).max(),
         }
     }
+}
+
+/// Names a retention rule: `PREFIX*`, or `default` for the empty prefix.
+pub fn format_rule_prefix(prefix: &str) -> String {
+    if prefix.is_empty() { "default".to_owned() } else { format!("{prefix}*") }
 }
 
 /// Formats a retention as the flag `--retention` accepts it.
@@ -121,7 +136,7 @@ pub fn format_retention(retention: TopicRetention) -> String {
     };
     let limits: Vec<_> = age.into_iter().chain(retention.size_limit_bytes().map(size)).collect();
     match retention {
-        TopicRetention::Log => "log".to_owned(),
+        TopicRetention::Inherited => "inherit".to_owned(),
         _ if limits.is_empty() => "forever".to_owned(),
         _ => limits.join(", "),
     }

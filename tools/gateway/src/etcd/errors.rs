@@ -79,9 +79,9 @@ pub(super) fn rejection_to_status(rejection: &Rejection) -> Status {
         Rejection::PermissionDenied { .. } | Rejection::CannotImpersonateAdmin { .. } => {
             etcd_status(Code::PermissionDenied, "permission denied")
         }
-        Rejection::StorageQuotaExceeded { .. } | Rejection::ResourceExhausted { .. } => {
-            etcd_status(Code::ResourceExhausted, "mvcc: database space exceeded")
-        }
+        Rejection::StorageQuotaExceeded { .. }
+        | Rejection::ResourceExhausted { .. }
+        | Rejection::DiskFull { .. } => etcd_status(Code::ResourceExhausted, "mvcc: database space exceeded"),
         Rejection::QuotaExceeded { .. } => etcd_status(Code::ResourceExhausted, "too many requests"),
         Rejection::Internal { .. } => Status::internal(format!("sequor: {rejection}")),
         // etcd has no equivalent error.

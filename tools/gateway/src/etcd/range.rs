@@ -250,7 +250,12 @@ pub(super) fn range_stream(
 
 /// Returns the oldest revision that can still be read.
 pub(super) async fn oldest_revision(ctx: &CallContext) -> Result<Revision> {
-    Ok(ctx.client().call(RetainRequest { oldest: None, history_ms: None }).await.or_status()?.oldest)
+    Ok(ctx
+        .client()
+        .call(RetainRequest { oldest: None, history_ms: None, history_bytes: None })
+        .await
+        .or_status()?
+        .oldest)
 }
 
 pub(super) async fn compact(ctx: CallContext, request: AtRevision) -> Result<HeaderResponse> {

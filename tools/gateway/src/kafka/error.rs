@@ -63,6 +63,7 @@ impl From<Rejection> for KafkaError {
                 };
                 Self::new_logged(code, text)
             }
+            Rejection::DiskFull { .. } => Self::new_logged(ResponseError::KafkaStorageError, text),
             Rejection::Unsupported { .. } => Self::new_logged(ResponseError::UnsupportedVersion, text),
             Rejection::SessionExpired | Rejection::DeadlinePassed { .. } => Self::unavailable(text),
             _ => Self::new_logged(ResponseError::UnknownServerError, text),
@@ -73,7 +74,10 @@ impl From<Rejection> for KafkaError {
 impl From<CallError> for KafkaError {
     fn from(error: CallError) -> Self {
         match error {
-            CallError::Rejected(rejection) => rejection.into(),
+            CallError::Rejected(rejection)
+            | CallError::TimedOut { last: Some(rejection @ Rejection::DiskFull { .. }), .. } => {
+                rejection.into()
+            }
             CallError::Unknown { .. } => {
                 Self::new(ResponseError::RequestTimedOut, format_error_chain(&error))
             }

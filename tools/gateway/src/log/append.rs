@@ -71,7 +71,7 @@ async fn offset_after_append(context: &RequestContext, written: &AppendResponse)
         None => None,
     };
     let position = written.topic_offset.unwrap_or(written.first).0 + u64::from(written.count);
-    HttpOffset { position, generation: offset_generation(context.timeline_hash, topic_id) }
+    HttpOffset::new(position, offset_generation(context.timeline_hash, topic_id))
 }
 
 fn build_batch(

@@ -7,10 +7,13 @@
 //!
 //! The position is the offset in the log or in the topic. The generation changes when the cluster is restored, and when
 //! a topic is created again. A reader then gets an error, instead of continuing in the middle of other records.
+//!
+//! A reader from the start of the log skips the records that topics had removed by then. Until it reaches the end, its
+//! offsets have a third part: the id of the last such removal.
 
 use std::fmt;
 
-use sequor_client::protocol::TopicId;
+use sequor_client::protocol::{RemovalId, TopicId};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::server::error_response::HttpError;
@@ -30,6 +33,7 @@ pub(super) fn offset_generation(timeline: u64, topic: Option<TopicId>) -> u64 {
 pub(super) struct HttpOffset {
     pub(super) position: u64,
     pub(super) generation: u64,
+    pub(super) last_skipped_removal: RemovalId,
 }
 
 /// The position at which a read starts.
@@ -45,11 +49,20 @@ pub(super) enum ReadStartPosition {
 
 impl fmt::Display for HttpOffset {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:016}_{:016}", self.position, self.generation)
+        write!(f, "{:016}_{:016}", self.position, self.generation)?;
+        if self.last_skipped_removal != RemovalId::NONE {
+            write!(f, "_{:016}", self.last_skipped_removal.0)?;
+        }
+        Ok(())
     }
 }
 
 impl HttpOffset {
+    /// Creates the offset of a reader that skips no removed record.
+    pub(super) fn new(position: u64, generation: u64) -> Self {
+        Self { position, generation, last_skipped_removal: RemovalId::NONE }
+    }
+
     /// Parses the display format of a [`HttpOffset`].
     ///
     /// # Errors
@@ -59,15 +72,15 @@ impl HttpOffset {
             let is_valid = text.len() == DIGITS && text.bytes().all(|byte| byte.is_ascii_digit());
             text.parse().ok().filter(|_| is_valid)
         };
-        let parts = text
-            .split_once('_')
-            .and_then(|(position, generation)| Some((number(position)?, number(generation)?)));
-        let (position, generation) = parts.ok_or_else(|| {
-            HttpError::malformed(
+        match text.split('_').map(number).collect::<Option<Vec<u64>>>().as_deref() {
+            Some(&[position, generation]) => Ok(Self::new(position, generation)),
+            Some(&[position, generation, removal]) => {
+                Ok(Self { position, generation, last_skipped_removal: RemovalId(removal) })
+            }
+            _ => Err(HttpError::malformed(
                 "an offset must be `-1`, `now`, or the value of a `Stream-Next-Offset` header",
-            )
-        })?;
-        Ok(Self { position, generation })
+            )),
+        }
     }
 }
 
@@ -91,10 +104,10 @@ mod tests {
 
     #[test]
     fn offsets_round_trip_and_sort_as_text() {
-        let offset = HttpOffset { position: 42, generation: 7 };
+        let offset = HttpOffset::new(42, 7);
         assert_eq!(offset.to_string(), "0000000000000042_0000000000000007");
         assert_eq!(HttpOffset::parse(&offset.to_string()).unwrap(), offset);
-        assert!(offset.to_string() < HttpOffset { position: 100, generation: 1 }.to_string());
+        assert!(offset.to_string() < HttpOffset::new(100, 1).to_string());
         for bad in
             ["", "42", "42_7", "+000000000000042_0000000000000007", "0000000000000042_0000000000000007 "]
         {

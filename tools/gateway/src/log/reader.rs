@@ -2,6 +2,7 @@
 
 use std::{ops::Range, sync::Arc};
 
+use sequor_client::RemovalId;
 use tokio::time::{Instant, timeout_at};
 
 use super::{
@@ -19,6 +20,7 @@ pub(super) struct Reader {
     context: RequestContext,
     source: Source,
     position: u64,
+    last_skipped_removal: RemovalId,
     is_up_to_date: bool,
     feed: Option<FeedSubscription>,
 }
@@ -40,16 +42,21 @@ impl Reader {
             return Err(if has_existed { topic_deleted(topic) } else { topic_not_found(topic) });
         };
 
-        let position = match start {
-            ReadStartPosition::Beginning => 0,
-            ReadStartPosition::Now => bounds.end,
-            ReadStartPosition::At(offset) => validate_read_offset(offset, &source, bounds)?,
+        let (position, last_skipped_removal) = match start {
+            ReadStartPosition::Beginning => (0, RemovalId::NONE),
+            ReadStartPosition::Now => (bounds.end, RemovalId::NONE),
+            ReadStartPosition::At(offset) => {
+                (validate_read_offset(offset, &source, bounds)?, offset.last_skipped_removal)
+            }
         };
-        Ok(Self { context, source, position, is_up_to_date: false, feed: None })
+        Ok(Self { context, source, position, last_skipped_removal, is_up_to_date: false, feed: None })
     }
 
     pub(super) fn next_offset(&self) -> HttpOffset {
-        self.source.http_offset(self.position)
+        HttpOffset {
+            last_skipped_removal: self.last_skipped_removal,
+            ..self.source.http_offset(self.position)
+        }
     }
 
     /// Returns whether the last page reached the end.
@@ -59,7 +66,12 @@ impl Reader {
 
     /// Reads the next page from the brokers. It is empty at the end. Fails as [`Source::read_page`] does.
     pub(super) async fn read_page(&mut self) -> Result<Page, HttpError> {
-        let (page, reaches_end) = self.source.read_page(&self.context, self.position).await?;
+        let (page, reaches_end) =
+            self.source.read_page(&self.context, self.position, &mut self.last_skipped_removal).await?;
+        if reaches_end {
+            // The reader has passed all skipped records, so it can share a feed and its offsets with the others.
+            self.last_skipped_removal = RemovalId::NONE;
+        }
         self.position = page.offsets.end;
         self.is_up_to_date = reaches_end;
         Ok(page)
@@ -107,14 +119,14 @@ impl Reader {
 /// Returns the position of an offset, if a reader can continue there.
 fn validate_read_offset(offset: HttpOffset, source: &Source, bounds: Range<u64>) -> Result<u64, HttpError> {
     let position = offset.position;
-    if offset != source.http_offset(position) {
+    if offset.generation != source.http_offset(position).generation {
         let text = "this offset belongs to another or a deleted topic, or to the cluster before a restore: read from \
                     `offset=-1`";
         // A reader that has read nothing can start in any generation.
         return if position == 0 { Ok(0) } else { Err(HttpError::new(410, text)) };
     }
 
-    if position < bounds.start {
+    if position < bounds.start && offset.last_skipped_removal == RemovalId::NONE {
         return Err(offset_trimmed_error(bounds.start));
     }
     if position > bounds.end {

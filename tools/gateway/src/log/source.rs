@@ -5,7 +5,7 @@ use std::{ops::Range, sync::Arc};
 use sequor_client::{
     Client, Tail, TailBatch, TailError,
     core::SubscriptionFailure,
-    protocol::{Offset, RecordFilter, Rejection, TopicError, TopicId},
+    protocol::{Offset, RecordFilter, Rejection, RemovalId, TopicError, TopicId},
 };
 
 use super::{
@@ -59,11 +59,11 @@ impl Source {
     }
 
     pub(super) fn http_offset(&self, position: u64) -> HttpOffset {
-        HttpOffset { position, generation: self.offset_generation }
+        HttpOffset::new(position, self.offset_generation)
     }
 
     /// Reads the page at `position`, and returns whether it reaches the end. Position 0 stands for the first record
-    /// that is not trimmed.
+    /// that is not trimmed. A read from there sets `last_skipped_removal`, which later pages need.
     ///
     /// # Errors
     /// 410 if the records were trimmed or their topic was deleted, 424 if an ACL rule is missing, and 503 if the
@@ -72,12 +72,13 @@ impl Source {
         &self,
         context: &RequestContext,
         position: u64,
+        last_skipped_removal: &mut RemovalId,
     ) -> Result<(Page, bool), HttpError> {
         let current =
             Self::look_up_with_bounds(context, self.format).await?.filter(|(source, _)| source == self);
         let (_, bounds) = current.ok_or_else(|| topic_deleted(self.topic.as_deref()))?;
         let first = if position == 0 { bounds.start } else { position };
-        if first < bounds.start {
+        if first < bounds.start && *last_skipped_removal == RemovalId::NONE {
             return Err(offset_trimmed_error(bounds.start));
         }
 
@@ -89,23 +90,26 @@ impl Source {
         }
 
         let _permit = context.user_state.page_read_permits.acquire().await;
+        let filter = self.filter().skipping_removals_up_to(*last_skipped_removal);
         let mut tail = match position {
-            0 => client.tail_from_earliest(Offset(first)..Offset(bounds.end), self.filter()).await?,
-            _ => self.open_tail(client, first).await?,
+            0 => client.tail_from_earliest(Offset(first)..Offset(bounds.end), filter).await?,
+            _ => client.tail_filtered(Offset(first), filter).await?,
         };
+        *last_skipped_removal = tail.filter().last_skipped_removal;
         let first = tail.position().0;
         let mut messages = Vec::new();
         let mut bytes = 0;
-        let mut end = first;
         while bytes < PAGE_BYTES
             && let Some(batch) = tail.next_batch_before(Offset(bounds.end)).await?
         {
             let encoded = self.encode_json_messages(&batch)?;
             bytes += encoded.iter().map(String::len).sum::<usize>();
             messages.extend(encoded);
-            end = batch.end_offset().0;
         }
-        Ok((Page::new(first..end, &messages), end >= bounds.end))
+
+        let end = tail.position().0;
+        let page = if messages.is_empty() { Page::empty(end) } else { Page::new(first..end, &messages) };
+        Ok((page, end >= bounds.end))
     }
 
     pub(super) async fn open_tail(&self, client: &Client, position: u64) -> Result<Tail, TailError> {
@@ -121,7 +125,7 @@ impl Source {
     /// # Errors
     /// 410 if the batch belongs to a newer topic with the same name.
     pub(super) fn encode_json_messages(&self, batch: &TailBatch) -> Result<Vec<String>, HttpError> {
-        if self.topic.is_some() && batch.position.topic.map(|topic| topic.id) != self.topic_id {
+        if self.topic.is_some() && Some(batch.position.topic.id) != self.topic_id {
             return Err(topic_deleted(self.topic.as_deref()));
         }
         Ok(batch.records().map(|record| self.format.encode(&record)).collect())

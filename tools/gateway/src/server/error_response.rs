@@ -76,6 +76,13 @@ impl HttpError {
     /// Converts the error of a failed call that modifies state.
     pub(crate) fn from_call_error(error: CallError) -> Self {
         let error = &match error {
+            CallError::TimedOut {
+                last: Some(full @ BrokerRejection::DiskFull { is_temporary: false }),
+                ..
+            } => {
+                tracing::warn!("cannot write: {full}");
+                return Self::new(507, format!("nothing was stored: {full}"));
+            }
             CallError::Unknown { last, source } => KvError::Write(AppendError::Unknown { last, source }),
             other => other.into(),
         };

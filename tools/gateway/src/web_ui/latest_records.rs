@@ -8,7 +8,7 @@ use std::collections::VecDeque;
 use futures_util::{FutureExt as _, future::BoxFuture};
 use sequor_cli_common::{cluster_monitor::printable_excerpt, exit_codes::CliError};
 use sequor_client::{
-    Client, TailBatch,
+    Client, RemovalId, TailBatch,
     protocol::{LogBounds, Offset, RecordFilter},
 };
 use serde::Serialize;
@@ -30,6 +30,9 @@ pub(super) struct RecordsView {
     /// The offset at which the last refresh stopped.
     #[serde(skip)]
     next: Offset,
+    /// The newest removal when the rows were read.
+    #[serde(skip)]
+    last_removal: RemovalId,
 }
 
 #[derive(Debug, Serialize)]
@@ -56,10 +59,13 @@ impl WebUiView for RecordsView {
         producers: &String,
     ) -> Result<BoxFuture<'static, ()>, CliError> {
         let producer = (!producers.is_empty()).then(|| format!("{producers}*"));
-        let filter = RecordFilter { producer, ..RecordFilter::default() };
-        let LogBounds { first, end, .. } = client.end().await?;
-        self.records.retain(|record| record.offset >= first.0);
-        self.searched_from.take_if(|from| *from <= first.0);
+        let filter =
+            RecordFilter { producer, last_skipped_removal: RemovalId::ALL, ..RecordFilter::default() };
+        let LogBounds { first, end, last_removal, .. } = client.end().await?;
+        if last_removal != self.last_removal {
+            // Any of the rows may be removed.
+            *self = Self { last_removal, ..Self::default() };
+        }
 
         let scan_limit = if filter.matches_all() { ROWS_MAX as u64 } else { SCAN_MAX };
         let wanted = self.next.max(first);

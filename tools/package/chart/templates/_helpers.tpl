@@ -56,9 +56,3 @@ volumeClaimTemplates:
       resources:
         requests: { storage: {{ .volumeSize }} }
 {{- end }}
-
-{{/* Converts a size such as 40Gi or 20GB to bytes. */}}
-{{- define "sequor.bytes" -}}
-{{- $units := dict "M" 1e6 "G" 1e9 "T" 1e12 "Mi" 1048576 "Gi" 1073741824 "Ti" 1099511627776 }}
-{{- mul (regexFind "[0-9]+" . | atoi) (get $units (regexFind "[MGT]i?" .)) }}
-{{- end }}

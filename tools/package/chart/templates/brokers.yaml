@@ -63,7 +63,7 @@ spec:
         - name: broker
           image: {{ include "sequor.image" . }}
           # The environment has the whole configuration.
-          args: [serve, --config=/dev/null, "--retention={{ .Values.retention }}"]
+          args: [serve, --config=/dev/null]
           env:
             - name: POD_NAME
               valueFrom:

@@ -37,7 +37,7 @@ use sequor_cli_common::{
     },
 };
 use sequor_client::{
-    Client,
+    Client, Offset,
     backup::{BackupError, BackupMetadata},
 };
 use serde::Serialize;
@@ -383,10 +383,9 @@ fn describe_backup(file: &Path, output: OutputFormat, metadata: &BackupMetadata,
         return serde_json::to_string(&summary).expect("numbers and text have a JSON form") + "\n";
     }
 
-    let records = describe_record_range(contents.first, contents.end);
-    let kept = if contents.first.0 > 0 { ", any older records that topics keep" } else { "" };
+    let records = describe_log_range(contents.first, contents.end);
     format!(
-        "{records}{kept}, and the keys at revision {}, as of {}\n{} bytes in {}\n\nTo create a new cluster \
+        "{records}, and the keys at revision {}, as of {}\n{} bytes in {}\n\nTo create a new cluster \
          from it:\n\n  sequor restore {} DIR\n",
         contents.revision,
         format_timestamp(i64::try_from(metadata.started_ms).unwrap_or(i64::MAX)),
@@ -394,6 +393,12 @@ fn describe_backup(file: &Path, output: OutputFormat, metadata: &BackupMetadata,
         sanitize_path(file),
         shell_quoting::quote_path(file),
     )
+}
+
+/// Describes the records of a log. Its offsets give only an upper bound, because topics can have removed some of them.
+pub(crate) fn describe_log_range(first: Offset, end: Offset) -> String {
+    let bound = if end.0 > first.0 + 1 { "up to " } else { "" };
+    format!("{bound}{}", describe_record_range(first, end))
 }
 
 /// Returns a progress bar with an ETA, shown only on a terminal. It is cleared on drop.

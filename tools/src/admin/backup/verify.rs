@@ -6,10 +6,7 @@ use sequor_broker::setup::{RestoreOptions, RestorePoint};
 use sequor_cli_common::{
     exit_codes::{CliError, CliExitCode},
     global_flags::OutputFormat,
-    terminal::{
-        buffered_stdout,
-        humanize::{describe_record_range, format_thousands},
-    },
+    terminal::{buffered_stdout, humanize::format_thousands},
 };
 use sequor_client::{Offset, stored::kinds};
 use sequor_state::feature_level::RequiredLevel;
@@ -111,7 +108,7 @@ impl BackupDescription {
             ("cluster", self.cluster.clone()),
             ("taken", taken.to_string()),
             ("feature level", format!("{level}, for sequor {release} or later")),
-            ("log", describe_record_range(self.first_offset, self.end_offset)),
+            ("log", super::describe_log_range(self.first_offset, self.end_offset)),
             ("revision", self.revision.to_string()),
             ("topics", self.topics.to_string()),
             ("records in topics", format_thousands(self.topic_records)),

@@ -12,12 +12,13 @@ use clap::Subcommand;
 use sequor_broker::setup::{AddressError, ClusterDir, broker_addresses, has_unfinished_cluster};
 use sequor_cli_common::{
     exit_codes::CliError,
+    reports::topics::format_retention,
     terminal::{buffered_stdout, sanitize::sanitize_path, shell_quoting, stderr},
 };
-use sequor_client::Address;
+use sequor_client::{Address, TopicRetention};
 
 use self::validity::{DAYS_MAX, DEFAULT_CLIENT_DAYS, validity_from_days};
-use crate::broker_errors::to_failure;
+use crate::{broker_errors::to_failure, records::retention::parse_limits};
 
 /// Maximum number of brokers that `certs init` creates.
 const BROKERS_MAX: u64 = 9;
@@ -52,7 +53,7 @@ enum CertsCommand {
 #[command(after_help = "\
 Examples:
   sequor certs init demo --brokers 3 --listen 127.0.0.1:7400
-  sequor certs init prod --listen 10.0.0.1:7400,10.0.0.2:7400,10.0.0.3:7400
+  sequor certs init prod --listen 10.0.0.1:7400,10.0.0.2:7400,10.0.0.3:7400 --retention 30d
   sequor certs init prod --listen db1.example:7400,db2.example:7400,db3.example:7400")]
 struct InitArgs {
     /// Directory to create. If it exists, it must be empty.
@@ -60,6 +61,11 @@ struct InitArgs {
 
     #[command(flatten)]
     cluster: NewClusterArgs,
+
+    /// Default retention of each topic and partition: `forever`, an age such as 30d, a size such as 10GB, or both, as
+    /// in 30d,10GB. `sequor retention set` changes it later.
+    #[arg(long, default_value = "forever", value_parser = parse_limits)]
+    retention: TopicRetention,
 }
 
 // The broker addresses and the certificate lifetime of a new cluster.
@@ -136,9 +142,17 @@ pub(crate) fn run(args: CertsArgs) -> Result<(), CliError> {
             let NewClusterArgs { days, .. } = args.cluster;
             let addresses = args.cluster.broker_addresses().map_err(to_failure)?;
             warn_about_leftover_files(&args.dir);
-            buffered_stdout::print(&describe_new_cluster(
-                &ClusterDir::create_with_validity(&args.dir, &addresses, validity_from_days(days))
-                    .map_err(to_failure)?,
+            let created = ClusterDir::create_with_options(
+                &args.dir,
+                &addresses,
+                validity_from_days(days),
+                args.retention,
+            )
+            .map_err(to_failure)?;
+            buffered_stdout::print(&format!(
+                "{}\nThe default retention is {}. `sequor retention set` changes it.\n",
+                describe_new_cluster(&created),
+                format_retention(args.retention)
             ))
         }
         CertsCommand::AddClient(args) => {

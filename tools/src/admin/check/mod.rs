@@ -13,6 +13,7 @@ mod finding;
 mod groups;
 mod id_sequences;
 mod jobs;
+mod memory;
 mod path_mtu;
 mod transactions;
 
@@ -71,7 +72,7 @@ pub(crate) struct CheckArgs {
     #[arg(long, value_name = "DAYS", default_value_t = EXPIRY_WARNING_DAYS)]
     expiry_days: u64,
 
-    /// Warn if a broker's disk has less than this percentage free.
+    /// Warn if a broker's room for more retained data is less than this percentage of its disk.
     #[arg(long, value_name = "PERCENT", default_value_t = 10, value_parser = clap::value_parser!(u64).range(0..=100))]
     disk_free: u64,
 
@@ -168,6 +169,7 @@ async fn run_checks(args: &CheckArgs, global: &GlobalArgs) -> Result<CheckReport
             if has_leader {
                 let result = check_stored_state(&client, args, &mut findings).await;
                 let age = backups::check_backup_age(&client, args.backup_age, &mut findings).await;
+                findings.extend(disk_space::describe_usage(&client, &healths).await);
                 // Any finding may explain the error, and is more useful.
                 if findings.iter().all(|finding| finding.level == Severity::Ok) {
                     result?;
@@ -369,10 +371,13 @@ fn check_health_reports(
     let rejected = connections::check_rejected_peers(rows, healths);
     let mut findings: Vec<_> = rejected.values().cloned().collect();
     findings.extend(leader.and_then(|leader| disk_space::check_write_quorum(rows, healths, leader)));
+    let are_appends_rejected =
+        leader.is_some_and(|leader| disk_space::are_appends_rejected(rows, healths, leader));
     for (id, health) in healths {
         findings.extend(disk_space::check_can_serve_snapshot(*id, health));
         findings.extend(connections::check_client_connections(*id, &health.connections));
         findings.extend(check_panics_and_checkpoint(*id, health));
+        findings.extend(memory::check_memory(*id, &health.usage));
         findings.extend(health.starvation_delay_ms.map(|delay_ms| cpu_starvation_finding(*id, delay_ms)));
         let severity_for_broker = if leader == Some(*id) { Severity::Critical } else { Severity::Warning };
         // Skip brokers that are already reported as unreachable or as rejected by their peers.
@@ -381,18 +386,9 @@ fn check_health_reports(
         }
 
         let is_full = matches!(health.readiness, BrokerReadiness::Full(_));
-        let low_space = health.disk_space.filter(|space| {
-            u128::from(space.free) * 100 < u128::from(space.size) * u128::from(args.disk_free)
-        });
+        let low_space = disk_space::check_room(*id, health, args.disk_free, are_appends_rejected);
         findings.extend(disk_space::check_log_pins(*id, health, is_full || low_space.is_some()));
-
-        if let Some(disk_space) = low_space.filter(|_| !is_full) {
-            let free = u128::from(disk_space.free) * 100 / u128::from(disk_space.size.max(1));
-            let message =
-                format!("the disk of broker {id} has {free} % free ({} MiB)", disk_space.free >> 20);
-            let advice = "free space or enlarge the disk: a broker with a full disk accepts no writes";
-            findings.push(Finding::new(Severity::Warning, message, advice));
-        }
+        findings.extend(low_space.filter(|_| !is_full));
 
         for certificate in &health.certificates {
             let (subject, advice) = match certificate.kind {
@@ -427,7 +423,8 @@ fn check_health_reports(
     let own = reference.map(|health| ("this machine".to_owned(), own_ms - health.clock.now_ms));
     let clocks = healths.iter().map(|(id, health)| (format!("broker {id}"), health.clock.ahead_ms));
     findings.extend(clocks.chain(own).filter_map(|(subject, ahead_ms)| check_clock_skew(&subject, ahead_ms)));
-    findings.extend(reference.into_iter().flat_map(|health| &health.usage).filter_map(check_resource_usage));
+    let usage = reference.into_iter().flat_map(|health| &health.usage);
+    findings.extend(usage.filter(|usage| !memory::is_memory(usage)).filter_map(check_resource_usage));
 
     findings
 }
@@ -506,8 +503,7 @@ fn check_readiness(
         ),
         BrokerReadiness::Full(lacking) => (
             format!("the log of broker {id} cannot grow: {}", lacking.exhaustion_message()),
-            "writes need a leader and a quorum with space. Free some with `sequor trim`, or see \
-             docs/failures.md"
+            "writes need a leader and a quorum with space: see docs/failures.md#full-disks-and-exhausted-resources"
                 .to_owned(),
         ),
     };
@@ -584,7 +580,7 @@ pub(crate) fn now_s() -> u64 {
 mod tests {
     use sequor_client::protocol::{
         CertificateExpiry, ClockStatus, ConnectionStats, DiskSpace, LimitedResourceKind, RaftRole,
-        RetentionStatus, SegmentResourceKind,
+        RetentionStatus, SegmentResourceKind, SpacePressure, SpaceStatus,
     };
 
     use super::*;
@@ -684,9 +680,40 @@ mod tests {
                 pins: Vec::new(),
                 is_reclaiming: false,
                 has_usable_checkpoint: true,
+                space: None,
+                relocated_bytes: 0,
             },
             clock: ClockStatus { now_ms: 0, ahead_ms: 0 },
             connections: ConnectionStats { clients_max: 1000, ..ConnectionStats::default() },
+        }
+    }
+
+    /// Returns the health of a broker whose log fills 95 % of its disk.
+    fn health_with_live_data(live_mib: u64, pressure: SpacePressure) -> BrokerHealth {
+        let mut health = sample_health(BrokerReadiness::Ready, 50 << 20);
+        health.certificates.clear();
+        health.retention.space = Some(SpaceStatus {
+            live_bytes: live_mib << 20,
+            live_bytes_max: 750 << 20,
+            growth_bytes_per_hour: 10 << 20,
+            pressure,
+        });
+        health
+    }
+
+    #[test]
+    fn space_pressure_is_critical_only_while_appends_are_rejected() {
+        let level = |pressure, brokers: &[u64], down: &[u64]| {
+            let healths = brokers.iter().map(|id| (*id, health_with_live_data(600, pressure))).collect();
+            let findings = check_health_reports(&three_broker_rows(down), &healths, 0, &ARGS);
+            findings.iter().map(|finding| finding.level).max()
+        };
+        assert_eq!(level(SpacePressure::Short, &[1, 2, 3], &[]), None);
+        for pressure in [SpacePressure::Backpressure, SpacePressure::Full] {
+            assert_eq!(level(pressure, &[2], &[]), Some(Severity::Warning));
+            assert_eq!(level(pressure, &[1], &[]), Some(Severity::Critical));
+            assert_eq!(level(pressure, &[2, 3], &[]), Some(Severity::Critical));
+            assert_eq!(level(pressure, &[2], &[3]), Some(Severity::Critical));
         }
     }
 
@@ -719,7 +746,7 @@ mod tests {
         let healths = BTreeMap::from([
             (1, sample_health(full, 0)),
             (2, sample_health(full, 0)),
-            (3, sample_health(BrokerReadiness::Ready, 99 << 20)),
+            (3, health_with_live_data(660, SpacePressure::Short)),
         ]);
         let found = finding_messages(check_health_reports(&three_broker_rows(&[]), &healths, 0, &ARGS));
         let expires = |id| format!("WARNING the certificate of broker {id} expires in 10 days");
@@ -730,8 +757,8 @@ mod tests {
                 expires(1),
                 "WARNING the log of broker 2 cannot grow: its disk is full".to_owned(),
                 expires(2),
-                "WARNING the disk of broker 3 has 9 % free (99 MiB)".to_owned(),
-                expires(3),
+                "WARNING broker 3 is low on disk space: it retains 660.00 MiB of at most 750.00 MiB, and the rest \
+                 lasts about 9 h at the recent growth of 10.00 MiB per hour".to_owned(),
             ]
         );
     }

@@ -16,12 +16,12 @@ use sequor_cli_common::terminal::{
 use sequor_client::stored::{ReservedKey, StoredReservation, kinds};
 use sequor_jobs::TASK_RECORDS;
 
-use crate::admin::certs::describe_brokers;
+use crate::admin::{backup::describe_log_range, certs::describe_brokers};
 
 pub(super) fn describe_restore(report: &RestoreReport, until: Option<RestorePoint>) -> String {
     let RestoreReport { point, latest, restored, recovery, ended_sessions, undone, sequence_rates } = report;
     let count = |number: usize, noun| format_count_with_noun(number as u64, noun);
-    let mut text = describe_record_range(point.first_offset(), point.end_offset());
+    let mut text = describe_log_range(point.first_offset(), point.end_offset());
     if point.entry_wall_ms() > 0 {
         text += &format!(
             "; the newest entry was written at {}",
@@ -30,7 +30,7 @@ pub(super) fn describe_restore(report: &RestoreReport, until: Option<RestorePoin
     }
     if !point.topics().is_empty() {
         text += &format!(
-            "\n{} with {}. A topic with its own retention can have older records than the log.",
+            "\n{} with {}. The retention rules are restored with them.",
             count(point.topics().len(), "topic"),
             format_count_with_noun(point.topics().record_count(), "record")
         );
@@ -54,7 +54,7 @@ pub(super) fn describe_restore(report: &RestoreReport, until: Option<RestorePoin
     );
 
     let mut dropped =
-        vec!["the history of keys, the members of groups, and broker settings such as keep_bytes".into()];
+        vec!["the history of keys, the members of groups, and the settings of each broker".into()];
     if ended_sessions.count > 0 {
         let sessions = count(ended_sessions.count, "session");
         let keys = count(ended_sessions.deleted_key_count, "attached key");

@@ -53,8 +53,10 @@ struct ContentCount {
 #[derive(Debug, Default)]
 pub(super) struct WrittenRecords {
     counts_by_digest: HashMap<[u8; 16], ContentCount>,
-    /// Sequence number of the producer's oldest record that is still in the log.
+    /// Sequence number of the producer's oldest record that the input's topic still has.
     oldest_sequence: Option<u64>,
+    /// Number of older records that other topics still have.
+    older_retained_count: u64,
     /// Number of records read from the log.
     read_count: u64,
     /// Number of those records that have not been matched with an input record.
@@ -82,7 +84,11 @@ impl WrittenRecords {
                      {RECORDS_MAX} records"
                 )));
             }
-            self.oldest_sequence.get_or_insert(written.sequence.0);
+            if history.is_in_other_topic(&written) {
+                self.older_retained_count += u64::from(self.oldest_sequence.is_none());
+            } else {
+                self.oldest_sequence.get_or_insert(written.sequence.0);
+            }
             self.add(&to_original_record(written));
         }
         Ok(())
@@ -107,7 +113,7 @@ impl WrittenRecords {
         let oldest = self.oldest_sequence.unwrap_or(producer_info.next.0);
         let aborted =
             producer_info.aborted.iter().map(|(first, end)| end.0.min(oldest).saturating_sub(first.0));
-        oldest - aborted.sum::<u64>()
+        oldest.saturating_sub(aborted.sum::<u64>() + self.older_retained_count)
     }
 
     /// Reads ahead in the input until it finds a record that the producer has written.

@@ -75,7 +75,7 @@ use crate::records::{
     changed_input_check::{differs_only_in_line_end, eq_ignoring_newline, first_mismatch_index},
     framing::{RecordFraming, is_partial_line},
     input_reader::{InputReader, MalformedInputPolicy, PartialLinePolicy, SkippedRecords, is_pipe},
-    producer_history::{ProducerRecordReader, to_original_record},
+    producer_history::{ProducerRecordReader, removed_record_count, to_original_record},
     topic::parse_stored_topic_name,
 };
 
@@ -553,7 +553,7 @@ async fn check_input_and_open_producer<R: AsyncBufRead + Unpin>(
 
     if let Some(mut written_records) = checker.written_records {
         // The producer's first records may also be absent because they are in another topic.
-        let trimmed_max = client.bounds(args.topic.as_deref()).await?.first.0;
+        let trimmed_max = removed_record_count(client, args.topic.as_deref()).await?;
         match written_records.trimmed_count(producer.initial_state()).min(trimmed_max) {
             0 => written_records.verify_input_overlaps_log(input_records, name).await?,
             _ if !lists_all_uncommitted(producer.initial_state()) => {
@@ -718,19 +718,19 @@ impl ResumeCheck<'_> {
         let BatchMetadata { first, offset, count, .. } = mismatch.batch;
         let noun = self.record_noun;
         let read_batch = async {
-            let mut tail = self.client.tail(offset).await?;
+            let filter = protocol::RecordFilter::default().skipping_removals_up_to(protocol::RemovalId::ALL);
+            let mut tail = self.client.tail_filtered(offset, filter).await?;
             let mut written = Vec::new();
-            while written.len() < count as usize {
-                written.push(to_original_record(tail.recv().await?));
+            while let Some(record) = tail.next_before(offset.plus(count.into())).await? {
+                written.push(to_original_record(record));
             }
             Ok::<_, TailError>(written)
         };
         let written = match connection::with_timeout(self.request_timeout, read_batch).await? {
-            Ok(written) => written,
-            // A topic can keep records that the log has trimmed, and an ACL can allow only the topic.
-            Err(error) => {
-                let topic_has_all = self.client.bounds(self.topic).await?.first.0 == 0;
-                let (state, hint) = if error.trimmed_before().is_some() && !topic_has_all {
+            Ok(written) if written.len() == count as usize => written,
+            // The read fails if an ACL allows only the topic.
+            read => {
+                let (state, hint) = if read.is_ok() {
                     (", and those records have been trimmed", trimmed_input_hint(noun))
                 } else {
                     ("", self.changed_input_hint())

@@ -104,7 +104,7 @@ async fn each_request_needs_the_documented_rules() {
         .grant("gateway", &rules("read state, topic-group kafka/*, append producer:kafka/*"))
         .await
         .unwrap();
-    admin.topics().create("secret", TopicRetention::Log).await.unwrap();
+    admin.topics().create("secret", TopicRetention::Inherited).await.unwrap();
     let grant = async |text| admin.acls().grant("shop", &rules(text)).await.unwrap();
     let kafka = &mut log_in(&gateway, "shop", "0123456789abcdef0123").await.unwrap();
     assert_eq!(partition_count(kafka, "orders", true).await, Err(TopicAuthorizationFailed));

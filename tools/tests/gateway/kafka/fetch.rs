@@ -119,7 +119,7 @@ async fn a_reader_is_told_to_reset_if_its_offset_is_gone() {
     assert_eq!(kafka.fetch("t", 1).await.unwrap().len(), 1);
 
     native.topics().delete("t").await.unwrap();
-    native.topics().create("t", TopicRetention::Log).await.unwrap();
+    native.topics().create("t", TopicRetention::Inherited).await.unwrap();
     kafka.produce("t", ANONYMOUS, &["new", "topic", "here"]).await.unwrap();
     assert_eq!(kafka.fetch("t", 2).await, Err(OffsetOutOfRange), "Kafka would skip two records");
 }

@@ -86,7 +86,7 @@ async fn find_coordinator(kafka: &mut KafkaClient, group: &str) -> Option<String
 #[test]
 async fn a_member_is_replaced_when_its_connection_ends_and_can_then_no_longer_commit() {
     let (_cluster, gateway, native) = start().await;
-    native.topics().create("orders", TopicRetention::Log).await.unwrap();
+    native.topics().create("orders", TopicRetention::Inherited).await.unwrap();
     let mut first = KafkaClient::connect(&gateway).await;
     let mut second = KafkaClient::connect(&gateway).await;
     let old = Member::join(&mut first, "billing").await.unwrap();
@@ -106,7 +106,7 @@ async fn a_member_is_replaced_when_its_connection_ends_and_can_then_no_longer_co
 #[test]
 async fn offset_delete_removes_only_the_offsets_of_an_unused_topic() {
     let (_cluster, gateway, native) = start().await;
-    native.topics().create("orders", TopicRetention::Log).await.unwrap();
+    native.topics().create("orders", TopicRetention::Inherited).await.unwrap();
     let mut kafka = KafkaClient::connect(&gateway).await;
     let member = Member::join(&mut kafka, "active").await.unwrap();
     kafka.commit("active", member.id_and_generation(), 5).await.unwrap();
@@ -131,7 +131,7 @@ async fn offset_delete_removes_only_the_offsets_of_an_unused_topic() {
 #[test]
 async fn a_member_of_the_old_cluster_is_unknown_after_a_restore() {
     let (cluster, gateway, native) = start().await;
-    native.topics().create("orders", TopicRetention::Log).await.unwrap();
+    native.topics().create("orders", TopicRetention::Inherited).await.unwrap();
     let mut kafka = KafkaClient::connect(&gateway).await;
     let member = Member::join(&mut kafka, "billing").await.unwrap();
     kafka.commit("billing", member.id_and_generation(), 5).await.unwrap();
@@ -148,7 +148,7 @@ async fn a_member_of_the_old_cluster_is_unknown_after_a_restore() {
 #[test]
 async fn another_gateway_takes_over_a_group_without_a_rebalance() {
     let (cluster, survivor, native) = start().await;
-    native.topics().create("orders", TopicRetention::Log).await.unwrap();
+    native.topics().create("orders", TopicRetention::Inherited).await.unwrap();
     let mut victim = Gateway::start_with_args(&cluster, &KAFKA_LISTEN);
     let mut at_victim = KafkaClient::connect(&victim).await;
     let mut at_survivor = KafkaClient::connect(&survivor).await;
@@ -245,7 +245,7 @@ async fn the_command_line_changes_a_kafka_group_only_after_its_members_have_left
 #[test]
 async fn groups_are_listed_and_described_and_only_an_empty_one_is_deleted() {
     let (_cluster, gateway, native) = start().await;
-    native.topics().create("orders", TopicRetention::Log).await.unwrap();
+    native.topics().create("orders", TopicRetention::Inherited).await.unwrap();
     let mut kafka = KafkaClient::connect(&gateway).await;
     Member::join(&mut kafka, "active").await.unwrap();
     kafka.commit("idle/1", ("", -1), 0).await.unwrap();
@@ -267,7 +267,7 @@ async fn groups_are_listed_and_described_and_only_an_empty_one_is_deleted() {
 async fn a_group_holds_many_members_with_long_subscriptions() {
     let (_cluster, gateway, native) = start().await;
     let topics: Vec<_> = (0..100).map(|number| format!("{}-{number}", "t".repeat(200))).collect();
-    try_join_all(topics.iter().map(|topic| native.topics().create(topic, TopicRetention::Log)))
+    try_join_all(topics.iter().map(|topic| native.topics().create(topic, TopicRetention::Inherited)))
         .await
         .unwrap();
 
@@ -285,7 +285,7 @@ async fn a_group_holds_many_members_with_long_subscriptions() {
 async fn a_pattern_subscribes_to_the_topics_whose_whole_name_it_matches() {
     let (_cluster, gateway, native) = start().await;
     for topic in ["orders", "orders-eu", "old-orders"] {
-        native.topics().create(topic, TopicRetention::Log).await.unwrap();
+        native.topics().create(topic, TopicRetention::Inherited).await.unwrap();
     }
 
     let mut kafka = KafkaClient::connect(&gateway).await;

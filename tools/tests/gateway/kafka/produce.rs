@@ -285,7 +285,7 @@ async fn a_compressed_batch_of_several_megabytes_is_stored_compressed_and_fetche
 #[test]
 async fn more_pipelined_batches_than_the_client_library_queues_are_all_stored() {
     let (_cluster, gateway, native) = start().await;
-    native.topics().create_partitioned("t", TopicRetention::Log, 64.try_into().unwrap()).await.unwrap();
+    native.topics().create_partitioned("t", TopicRetention::Inherited, 64.try_into().unwrap()).await.unwrap();
     let mut request = produce_request("t", &records(ANONYMOUS, &["x"]));
     let partitions = &mut request.topic_data[0].partition_data;
     *partitions = (0..64).map(|index| partitions[0].clone().with_index(index)).collect();

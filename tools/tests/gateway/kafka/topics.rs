@@ -15,7 +15,7 @@ use kafka_protocol::{
         metadata_request::MetadataRequestTopic,
     },
 };
-use sequor_client::{Client, TopicRetention};
+use sequor_client::{Client, ShorteningPolicy, TopicRetention};
 
 use super::test_client::*;
 
@@ -112,7 +112,59 @@ async fn the_configuration_of_a_topic_is_its_retention() {
 
     assert_eq!(create(kafka, "back", &[("cleanup.policy", "compact")]).await, Ok(()));
     assert_eq!(alter_topic_setting(kafka, "back", "cleanup.policy", "delete").await, Ok(()));
-    assert_eq!(retention("back").await, TopicRetention::Log);
+    assert_eq!(retention("back").await, TopicRetention::Inherited);
+}
+
+/// Returns the value and the source of `retention.ms` and `retention.bytes`. Asserts that the topic has these limits.
+async fn reported_limits(kafka: &mut KafkaClient, native: &Client, topic: &str) -> [(i64, i8); 2] {
+    let resource =
+        DescribeConfigsResource::default().with_resource_type(2).with_resource_name(to_str_bytes(topic));
+    let response = kafka.call(2, &DescribeConfigsRequest::default().with_resources(vec![resource])).await;
+    let actual = native.topics().get(topic).await.unwrap().unwrap().effective_retention;
+    [("retention.ms", actual.age_limit_ms()), ("retention.bytes", actual.size_limit_bytes())].map(
+        |(name, limit)| {
+            let setting = response.results[0].configs.iter().find(|it| it.name.as_str() == name).unwrap();
+            let value: i64 = setting.value.as_ref().unwrap().parse().unwrap();
+            assert_eq!(u64::try_from(value).ok(), limit, "{name} of {topic}");
+            (value, setting.config_source)
+        },
+    )
+}
+
+#[test]
+async fn the_reported_retention_is_the_one_that_applies_while_a_rule_changes() {
+    const OWN: i8 = 1;
+    const RULE: i8 = 3;
+    const DEFAULT: i8 = 5;
+    let (_cluster, gateway, native) = start().await;
+    let kafka = &mut KafkaClient::connect(&gateway).await;
+    let set_rule = async |age_ms, bytes| {
+        let retention = TopicRetention::Own { age_ms: Some(age_ms), bytes: Some(bytes) };
+        native.topics().set_retention_rule("t", retention, ShorteningPolicy::Allow).await.unwrap();
+    };
+    let cases = [
+        ("t1", ("segment.ms", "5"), [(70, RULE), (90, RULE)], [(7, RULE), (9, RULE)]),
+        ("t2", ("retention.ms", "50"), [(50, OWN), (90, RULE)], [(50, OWN), (90, OWN)]),
+        ("t3", ("retention.bytes", "-1"), [(70, RULE), (-1, OWN)], [(70, OWN), (-1, OWN)]),
+        ("t4", ("cleanup.policy", "compact"), [(-1, DEFAULT); 2], [(-1, DEFAULT); 2]),
+        ("t5", ("cleanup.policy", "compact,delete"), [(70, RULE), (90, RULE)], [(7, RULE), (9, RULE)]),
+        ("u", ("retention.bytes", "5"), [(-1, DEFAULT), (5, OWN)], [(-1, DEFAULT), (5, OWN)]),
+    ];
+
+    set_rule(70, 90).await;
+    for (topic, setting, expected, _) in cases {
+        create(kafka, topic, &[setting]).await.unwrap();
+        assert_eq!(reported_limits(kafka, &native, topic).await, expected, "{topic}");
+    }
+    set_rule(7, 9).await;
+    for (topic, _, _, expected) in cases {
+        alter_topic_setting(kafka, topic, "flush.ms", "1").await.unwrap();
+        assert_eq!(reported_limits(kafka, &native, topic).await, expected, "{topic}");
+    }
+
+    native.topics().create("t6", TopicRetention::FOREVER).await.unwrap();
+    alter_topic_setting(kafka, "t6", "retention.ms", "5").await.unwrap();
+    assert_eq!(reported_limits(kafka, &native, "t6").await, [(5, OWN), (-1, OWN)]);
 }
 
 #[test]

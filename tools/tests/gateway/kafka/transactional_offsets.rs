@@ -133,7 +133,7 @@ async fn pending_offset_does_not_apply_to_a_new_topic_with_the_same_name() {
     let producer = &mut start_transaction(&gateway).await;
     producer.send_offset(NO_MEMBER, 3).await.unwrap();
     delete(&mut producer.kafka, "orders").await.unwrap();
-    native.topics().create("orders", TopicRetention::Log).await.unwrap();
+    native.topics().create("orders", TopicRetention::Inherited).await.unwrap();
 
     producer.end(COMMIT).await.unwrap();
     assert_eq!(stable_offset(producer).await, Ok(-1));

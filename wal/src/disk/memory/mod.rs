@@ -72,6 +72,7 @@ struct DiskState {
     /// Whether an injected fault has fired. Every operation then fails until a crash or a kill.
     has_fault_fired: bool,
     is_full: bool,
+    capacity_bytes: Option<u64>,
     /// The resident pages; `None` means all.
     page_cache: Option<ColdPageCache>,
 }
@@ -241,6 +242,17 @@ impl MemoryDisk {
         self.lock().is_full = is_full;
     }
 
+    /// Sets the size of the volume. A file of fixed size can then be created only if it fits.
+    pub fn set_capacity(&self, bytes: Option<u64>) {
+        self.lock().capacity_bytes = bytes;
+    }
+
+    /// Returns the bytes that no file takes, if the volume has a size.
+    #[must_use]
+    pub fn free_bytes(&self) -> Option<u64> {
+        self.lock().free_bytes()
+    }
+
     /// Empties the page cache, or makes all pages resident. A page enters a cold cache when it is read or written.
     pub fn set_page_cache_cold(&self, is_cold: bool) {
         self.lock().page_cache = is_cold.then(ColdPageCache::default);
@@ -295,6 +307,12 @@ impl MemoryDisk {
 }
 
 impl DiskState {
+    fn free_bytes(&self) -> Option<u64> {
+        let files = self.file_ids_by_name.values().map(|id| &self.files[*id]);
+        let sizes = files.map(|file| (file.size_bytes as u64).saturating_sub(file.released_bytes));
+        Some(self.capacity_bytes?.saturating_sub(sizes.sum()))
+    }
+
     fn advance_crash_generation(&mut self) {
         self.crash_generation += 1;
         self.writes_until_failure = None;
@@ -544,7 +562,7 @@ impl Disk for MemoryDisk {
         if state.file_ids_by_name.contains_key(name) {
             return Err(io::Error::new(io::ErrorKind::AlreadyExists, format!("{name} already exists")));
         }
-        if state.is_full {
+        if state.is_full || state.free_bytes().is_some_and(|free| free < bytes) {
             return Err(io::ErrorKind::StorageFull.into());
         }
 

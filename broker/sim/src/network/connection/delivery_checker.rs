@@ -3,17 +3,21 @@
 //! If a delivery is invalid or out of order, the client library assumes that one broker is faulty, and switches to
 //! another. Without this check, such a bug would go unnoticed.
 
-use sequor_protocol::{Offset, SubscribeRequest, SubscriptionBatches, TopicId, batch::Batch};
+use sequor_protocol::{BatchPosition, Offset, SubscribeRequest, SubscriptionBatches, TopicId, batch::Batch};
 
 use crate::checks::invariants::InvariantViolation;
 
-/// Checks that the deliveries of one subscription are valid and contiguous, and never switch to another topic.
+/// Checks that the deliveries of one subscription are valid and in order, and never switch to another topic.
 #[derive(Debug)]
 pub(super) struct DeliveryChecker {
     /// The next offset that should arrive.
     next_offset: Offset,
-    /// Nothing has arrived yet. The first batch may start before the requested offset.
-    is_first_delivery: bool,
+    /// The offset at which the broker's last delivery ended. That delivery may still be in flight.
+    sent_next_offset: Offset,
+    /// Whether the reader must get every offset.
+    is_gapless: bool,
+    /// Whether the next batch may start before `next_offset`: at the start, and after skipped records.
+    may_start_earlier: bool,
     topic: Option<String>,
     /// The id of the topic, once the request or a batch has named it.
     topic_id: Option<TopicId>,
@@ -21,12 +25,30 @@ pub(super) struct DeliveryChecker {
 
 impl DeliveryChecker {
     pub(super) fn new(SubscribeRequest { from, filter, topic_id, .. }: &SubscribeRequest) -> Self {
-        Self { next_offset: *from, is_first_delivery: true, topic: filter.topic.clone(), topic_id: *topic_id }
+        Self {
+            next_offset: *from,
+            sent_next_offset: *from,
+            is_gapless: filter.is_gapless(),
+            may_start_earlier: true,
+            topic: filter.topic.clone(),
+            topic_id: *topic_id,
+        }
     }
 
     /// Returns the topic that the subscription reads.
     pub(super) fn topic(&self) -> Option<&str> {
         self.topic.as_deref()
+    }
+
+    /// Records that the broker sends a delivery. Returns how many of its records precede the reader's position.
+    pub(super) fn record_sent(&mut self, delivery: &SubscriptionBatches) -> u64 {
+        let from = std::mem::replace(&mut self.sent_next_offset, delivery.next);
+        let first = delivery.batches().flatten().next();
+        first.map_or(0, |first| from.0.saturating_sub(self.offset_of(&first.position).0))
+    }
+
+    fn offset_of(&self, position: &BatchPosition) -> Offset {
+        if self.topic.is_some() { position.topic.offset } else { position.offset }
     }
 
     /// Checks the next delivery.
@@ -38,21 +60,21 @@ impl DeliveryChecker {
             let stored = stored.map_err(invalid)?;
             let batch = Batch::parse(stored.batch).map_err(invalid)?;
 
-            let offset = match (&self.topic, stored.position.topic) {
-                (None, _) => stored.position.offset,
-                (Some(_), Some(topic)) if *self.topic_id.get_or_insert(topic.id) == topic.id => topic.offset,
-                (Some(name), found) => {
-                    let expected = self.topic_id;
-                    let found = found.map(|topic| topic.id);
-                    return Err(InvariantViolation(format!(
-                        "a reader of topic {name} with the id {expected:?} got a batch with the id {found:?}"
-                    )));
-                }
-            };
+            let found = stored.position.topic.id;
+            if let Some(name) = &self.topic
+                && *self.topic_id.get_or_insert(found) != found
+            {
+                let expected = self.topic_id;
+                return Err(InvariantViolation(format!(
+                    "a reader of topic {name} with the id {expected:?} got a batch with the id {found:?}"
+                )));
+            }
 
+            let offset = self.offset_of(&stored.position);
             let after = offset.plus(batch.record_count().into());
             let follows = offset == self.next_offset
-                || (self.is_first_delivery && offset < self.next_offset && self.next_offset < after);
+                || !self.is_gapless && offset > self.next_offset
+                || self.may_start_earlier && (offset..after).contains(&self.next_offset);
             if !follows {
                 return Err(InvariantViolation(format!(
                     "offset {} was delivered, but {} was expected",
@@ -60,9 +82,13 @@ impl DeliveryChecker {
                 )));
             }
             self.next_offset = after;
-            self.is_first_delivery = false;
+            self.may_start_earlier = false;
         }
 
+        if !self.is_gapless && delivery.next > self.next_offset {
+            self.next_offset = delivery.next;
+            self.may_start_earlier = true;
+        }
         if delivery.next != self.next_offset {
             return Err(InvariantViolation(format!(
                 "a delivery ends at offset {}, but reports {}",

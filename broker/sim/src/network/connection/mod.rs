@@ -129,9 +129,8 @@ impl Connections {
         self.open_by_id.get(&connection).filter(|open| !open.closed_by_broker).map(|open| open.broker)
     }
 
-    /// Returns the topic of a subscription, if it reads all records of one.
-    fn topic_of(&self, subscription: RequestOrigin) -> Option<&str> {
-        self.open_by_id.get(&subscription.stream.0)?.subscriptions.get(&subscription.id)?.as_ref()?.topic()
+    fn delivery_checker_of(&mut self, subscription: RequestOrigin) -> Option<&mut DeliveryChecker> {
+        self.open_by_id.get_mut(&subscription.stream.0)?.subscriptions.get_mut(&subscription.id)?.as_mut()
     }
 
     fn ids_for_broker(&self, broker: u64) -> Vec<u64> {
@@ -339,9 +338,7 @@ impl SimWorld {
         let (id, context, request) =
             frame.into_request().map_err(|(_, rejection)| unreadable_frame_violation(&rejection))?;
         let reader = match &request {
-            Request::Subscribe(subscribe) => {
-                Some(subscribe.filter.matches_all().then(|| DeliveryChecker::new(subscribe)))
-            }
+            Request::Subscribe(subscribe) => Some(Some(DeliveryChecker::new(subscribe))),
             Request::Watch(_) => Some(None),
             _ => None,
         };
@@ -495,10 +492,17 @@ impl SimWorld {
             if let (Response::Delivery(records), Some(core)) =
                 (&delivery.response, &self.machines[machine_index(broker)].core)
             {
-                let topic = self.connections.topic_of(delivery.caller);
+                let checker = self.connections.delivery_checker_of(delivery.caller);
+                let topic = checker.as_deref().and_then(DeliveryChecker::topic);
                 delivery_checker::check_committed(records, core.state().readable_offsets(topic).end)?;
-                if let Some(name) = topic {
-                    self.recorder.topic_checker.check_delivery(core, name, records, &mut self.coverage)?;
+                if let Some(checker) = checker {
+                    let dropped_records = checker.record_sent(records);
+                    self.recorder.topic_checker.check_delivery(
+                        core,
+                        records,
+                        dropped_records,
+                        &mut self.coverage,
+                    )?;
                 }
             }
 

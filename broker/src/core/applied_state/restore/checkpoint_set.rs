@@ -16,8 +16,9 @@ pub struct CheckpointSet {
     pub id: u64,
     /// The id of the entry before the log that the checkpoints need.
     pub prev_entry: EntryId,
-    /// A postcard list of the index and the file of each checkpoint, oldest first.
-    pub encoded: Bytes,
+    /// A postcard list of the index and the file of each checkpoint, oldest first. Each file is a separate part,
+    /// and may be mapped.
+    encoded_parts: Vec<Bytes>,
 }
 
 impl CheckpointSet {
@@ -35,10 +36,39 @@ impl CheckpointSet {
             return Ok(None);
         };
 
-        let files: Vec<_> = usable.into_iter().map(|it| (it.last_index, it.checkpoint_data)).collect();
-        let encoded = postcard::to_stdvec(&files).expect("a list has a known length").into();
-        let id = files.iter().fold(1, |id: u64, (index, _)| id.rotate_left(21) ^ index);
-        Ok(Some(Self { id, prev_entry, encoded }))
+        let id = usable.iter().fold(1, |id: u64, snapshot| id.rotate_left(21) ^ snapshot.last_index);
+        let varint =
+            |number: u64| Bytes::from(postcard::to_stdvec(&number).expect("an integer always serializes"));
+        let mut encoded_parts = vec![varint(usable.len() as u64)];
+        for Snapshot { last_index, checkpoint_data, .. } in usable {
+            encoded_parts.extend([varint(last_index), varint(checkpoint_data.len() as u64), checkpoint_data]);
+        }
+        Ok(Some(Self { id, prev_entry, encoded_parts }))
+    }
+
+    /// Returns the size of the encoded set in bytes.
+    #[must_use]
+    pub fn encoded_bytes(&self) -> u64 {
+        self.encoded_parts.iter().map(|part| part.len() as u64).sum()
+    }
+
+    /// Copies up to `bytes_max` bytes of the encoded set, from the byte `position` on. May block on disk I/O.
+    #[must_use]
+    pub fn read(&self, mut position: u64, bytes_max: usize) -> Bytes {
+        let mut chunk = Vec::new();
+        for part in &self.encoded_parts {
+            let skipped = position.min(part.len() as u64);
+            position -= skipped;
+            let rest = &part[skipped as usize..];
+            chunk.extend_from_slice(&rest[..rest.len().min(bytes_max - chunk.len())]);
+        }
+        chunk.into()
+    }
+
+    /// Copies the whole encoded set.
+    #[must_use]
+    pub fn encoded(&self) -> Bytes {
+        self.read(0, usize::MAX)
     }
 
     /// Decodes [`CheckpointSet::encoded`].

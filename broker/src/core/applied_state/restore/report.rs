@@ -3,10 +3,10 @@
 use std::ops::Range;
 
 use sequor_protocol::{
-    Offset,
+    Offset, UNNAMED_TOPIC,
     stored::{RecoveryState, kinds},
 };
-use sequor_state::{cluster::restore::EndedSessions, state_machine::StateMachine};
+use sequor_state::{cluster::restore::EndedSessions, state_machine::StateMachine, topics::topic::Topic};
 
 use super::SequenceRates;
 use crate::core::CoreStartupState;
@@ -47,8 +47,10 @@ pub struct UndoneChanges {
 
 impl UndoneChanges {
     pub(super) fn between(point: &StateMachine, latest: &StateMachine) -> Self {
-        let of_log = (None, point.first_offset()..latest.first_offset().min(point.end_offset()));
-        let of_topics = point.topics().iter_from("").map(|(name, topic)| {
+        let oldest = point.topics().get(UNNAMED_TOPIC).and_then(Topic::oldest_extent);
+        let removed_end = latest.topics().removals().newest_of(UNNAMED_TOPIC).end.min(point.end_offset());
+        let of_log = (None, oldest.map_or(removed_end, |oldest| oldest.first_log_offset)..removed_end);
+        let of_topics = point.topics().iter_named().map(|(name, topic)| {
             let later = latest.topics().get(name).filter(|later| later.id() == topic.id());
             let end = later.map_or(topic.end_offset(), |later| later.first_offset().min(topic.end_offset()));
             (Some(name.to_string()), topic.first_offset()..end)

@@ -3,12 +3,10 @@
 //! Items are stored length-prefixed in blocks of [`BLOCK_ITEMS`], which clones share. Adding an item costs about as
 //! much as copying it, even shortly after a clone.
 
-use std::sync::Arc;
-
 use bytes::Bytes;
 use imbl::Vector;
 
-use crate::cpu_cost;
+use crate::{cpu_cost, shared_block::SharedBlock};
 
 /// Number of items per block.
 const BLOCK_ITEMS: u64 = 64;
@@ -19,7 +17,7 @@ const BLOCK_ITEMS: u64 = 64;
 /// with trimmed items. All blocks but the last are full.
 #[derive(Clone, Debug)]
 pub(super) struct PackedList {
-    blocks: Vector<Arc<Vec<u8>>>,
+    blocks: Vector<SharedBlock<Vec<u8>>>,
     first_id: u64,
     next_id: u64,
 }
@@ -51,12 +49,13 @@ impl PackedList {
     pub(super) fn push(&mut self, item: &[u8]) -> u64 {
         if block_and_index_of(self.next_id).1 == 0 {
             if let Some(full) = self.blocks.back_mut() {
-                Arc::make_mut(full).shrink_to_fit();
+                // `shrink_to_fit` may keep an allocation that is half empty.
+                *full = full.to_vec().into();
             }
-            self.blocks.push_back(Arc::default());
+            self.blocks.push_back(Vec::new().into());
         }
 
-        let block = Arc::make_mut(self.blocks.back_mut().expect("the last block exists"));
+        let block = self.blocks.back_mut().expect("the last block exists").make_mut();
         block.extend_from_slice(&length_prefix(item));
         block.extend_from_slice(item);
         self.next_id += 1;
@@ -82,7 +81,7 @@ impl PackedList {
         let end = start + lengths.next().expect("the item exists");
         drop(lengths);
         cpu_cost::charge_bytes(block.len());
-        *block = Arc::new([&block[..start], &length_prefix(item), item, &block[end..]].concat());
+        *block = [&block[..start], &length_prefix(item), item, &block[end..]].concat().into();
     }
 
     /// Iterates over all items with their ids.
@@ -104,13 +103,7 @@ impl PackedList {
 
     /// Returns the blocks for a checkpoint, without copying them.
     pub(super) fn blocks(&self) -> impl Iterator<Item = Bytes> {
-        struct SharedBlockBytes(Arc<Vec<u8>>);
-        impl AsRef<[u8]> for SharedBlockBytes {
-            fn as_ref(&self) -> &[u8] {
-                &self.0
-            }
-        }
-        self.blocks.iter().map(|block| Bytes::from_owner(SharedBlockBytes(Arc::clone(block))))
+        self.blocks.iter().cloned().map(Bytes::from_owner)
     }
 
     /// Returns the id of the first item and of the next one.
@@ -119,12 +112,8 @@ impl PackedList {
     }
 
     /// Restores the list from a checkpoint.
-    pub(super) fn from_blocks(
-        blocks: impl IntoIterator<Item = Bytes>,
-        [first_id, next_id]: [u64; 2],
-    ) -> Self {
-        let blocks = blocks.into_iter().map(|block| Arc::new(block.into()));
-        Self { blocks: blocks.collect(), first_id, next_id }
+    pub(super) fn from_blocks(blocks: Vector<SharedBlock<Vec<u8>>>, [first_id, next_id]: [u64; 2]) -> Self {
+        Self { blocks, first_id, next_id }
     }
 }
 
@@ -168,7 +157,8 @@ mod tests {
                     item.push(length);
                     list.replace(*id, item);
                 }
-                let restored = PackedList::from_blocks(list.blocks(), list.id_range());
+                let blocks = list.blocks().map(|block| block.to_vec().into()).collect();
+                let restored = PackedList::from_blocks(blocks, list.id_range());
                 for list in [&list, &restored] {
                     prop_assert_eq!(list.len(), model.len());
                     for id in first.saturating_sub(70)..list.next_id() + 70 {

@@ -11,11 +11,13 @@ use crate::cluster::acl::AclTable;
 impl KvView {
     /// Recomputes the lease index, the ACL, the quota usage and the hashes. Asserts that each key has one state.
     pub(crate) fn check_invariants(&self) {
-        assert!(self.oldest_revision <= self.revision, "the newest revision is not compacted");
+        assert!(self.oldest_progress_revision() <= self.revision, "the newest revision is not compacted");
         self.history.check_invariants();
+        self.progress_history.check_invariants();
         self.keys_by_lease.check_invariants();
 
-        let mut seen: BTreeSet<_> = self.history.deleted_keys(&[], None).map(|(key, _)| key).collect();
+        let deleted = self.histories().into_iter().flat_map(|(history, ..)| history.deleted_keys(&[], None));
+        let mut seen: BTreeSet<_> = deleted.map(|(key, _)| key).collect();
         let mut leased = BTreeSet::new();
         let mut deletion_bytes = OrdMap::new();
         for keys in self.bulk_deletions.iter().map(|it| &it.remaining_keys).chain([&self.live_keys]) {

@@ -4,6 +4,8 @@ use bytes::Bytes;
 use sequor_protocol::{KeyRange, ProducerId, Revision, limits::BULK_DELETION_KEYS, stored::kinds};
 use serde::{Deserialize, Serialize};
 
+use super::history_limits::is_progress_key;
+
 /// A write to keys by a transaction.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum KeyWrite {
@@ -47,6 +49,10 @@ impl KeyWrite {
                 usize::try_from(*count).ok().filter(|count| *count <= BULK_DELETION_KEYS).unwrap_or(1)
             }
         }
+    }
+
+    pub(crate) fn puts_progress_key(&self) -> bool {
+        matches!(self, Self::Put { key, .. } if is_progress_key(key))
     }
 
     pub(super) fn changes_acl(&self) -> bool {

@@ -1,5 +1,5 @@
 //! The key-value view: a multi-version store with the current version of each key, and its older versions for a limited
-//! time.
+//! time and up to a limited size (`history_limits.rs`).
 //!
 //! ```text
 //!   live_keys        key -> the current version, with a link to its predecessor
@@ -19,6 +19,7 @@
 
 mod append_only_list;
 mod bulk_deletion;
+mod history_limits;
 mod invariants;
 mod key_write;
 pub(crate) mod merge_iter;
@@ -43,21 +44,21 @@ use serde::{Deserialize, Serialize};
 
 pub use self::key_write::KeyWrite;
 use self::{
-    append_only_list::PackedList,
     bulk_deletion::BulkDeletion,
+    history_limits::HISTORY_BYTES,
     merge_iter::{KeyIter, MergeIter},
     quota_usage::QuotaUsage,
     version_encoding::{KeyVersion, StoredValueRef, ValueLocation, VersionChain},
-    version_history::VersionHistory,
+    version_history::{HistoryCheckpoint, VersionHistory},
 };
-use crate::{cluster::acl::AclTable, packed_map::PackedMap, state_hash::StateHash};
+use crate::{
+    cluster::acl::AclTable, packed_map::PackedMap, shared_block::CheckpointBlocks, state_hash::StateHash,
+};
 
 /// Default retention of old versions, in milliseconds of log time.
 const HISTORY_MS: u64 = 3_600_000;
 /// The age of old versions is tracked with a resolution of the retention divided by this number.
 const AGE_BUCKETS: u64 = 60;
-/// Number of compacted versions that each log entry frees.
-const COMPACTION_BATCH: usize = 128;
 
 /// The multi-version key-value store that results from applying the log. A clone is O(1).
 ///
@@ -65,12 +66,19 @@ const COMPACTION_BATCH: usize = 128;
 /// 1. `revision` starts at 1, and increases by 1 with each transaction or session end that writes keys.
 /// 2. `live_keys` holds the last version of each key that has not been deleted since.
 /// 3. `history` and `bulk_deletions` hold each version that was replaced or deleted at or after `oldest_revision`.
+///    For a progress key, `progress_history` and [`KvView::oldest_progress_revision`] take their place.
 /// 4. A key is in at most one of `live_keys`, an element of `bulk_deletions`, and the deleted keys of `history`.
 /// 5. `state_hash` is the sum of the hashes of the items in `live_keys` and `bulk_deletions`.
 #[derive(Clone, Debug)]
 pub struct KvView {
     live_keys: PackedMap,
     history: VersionHistory,
+    /// The old versions of the progress keys, which are not in `history`.
+    progress_history: VersionHistory,
+    /// The revision up to which the size limit has compacted `progress_history`, or 0.
+    progress_compaction_revision: Revision,
+    /// The size limit of `history` in bytes.
+    history_bytes_max: u64,
     /// Bulk deletions whose keys have not yet moved to `history`, oldest first.
     bulk_deletions: Vector<BulkDeletion>,
     /// An index of (lease, key) for each key with a lease. It may still include keys in `bulk_deletions`.
@@ -116,6 +124,9 @@ impl Default for KvView {
         Self {
             live_keys: PackedMap::default(),
             history: VersionHistory::default(),
+            progress_history: VersionHistory::default(),
+            progress_compaction_revision: Revision(0),
+            history_bytes_max: HISTORY_BYTES,
             bulk_deletions: Vector::new(),
             keys_by_lease: PackedMap::default(),
             deletion_bytes_by_lease: OrdMap::new(),
@@ -158,7 +169,7 @@ impl KvView {
     /// Returns the number of old versions that the view still holds.
     #[must_use]
     pub fn old_version_count(&self) -> usize {
-        self.history.len()
+        self.history.len() + self.progress_history.len()
     }
 
     pub(crate) fn state_hash(&self) -> StateHash {
@@ -166,24 +177,31 @@ impl KvView {
         StateHash::of_numbers([
             items,
             self.history.state_hash().0,
+            self.progress_history.state_hash().0,
+            self.progress_compaction_revision.0,
+            self.history_bytes_max,
             self.revision.0,
             self.oldest_revision.0,
             self.history_retention_ms,
         ])
     }
 
-    /// Returns the revision at which a request reads: the requested one, or else the newest.
+    /// Returns the revision at which a request reads `keys`: the requested one, or else the newest.
     ///
     /// # Errors
     /// Returns [`Rejection::Compacted`] if the revision has been compacted, and [`Rejection::FutureRevision`] if it
     /// does not exist yet.
-    pub(crate) fn resolve_read_revision(&self, requested: Option<Revision>) -> Result<Revision, Rejection> {
+    pub(crate) fn resolve_read_revision(
+        &self,
+        keys: &KeyRange,
+        requested: Option<Revision>,
+    ) -> Result<Revision, Rejection> {
         match requested {
             Some(requested) if requested > self.revision => {
                 Err(Rejection::FutureRevision { requested, newest: self.revision })
             }
-            Some(requested) if requested < self.oldest_revision => {
-                Err(Rejection::Compacted { requested, oldest: self.oldest_revision })
+            Some(requested) if requested < self.oldest_revision_of_range(keys) => {
+                Err(Rejection::Compacted { requested, oldest: self.oldest_revision_of_range(keys) })
             }
             requested => Ok(requested.unwrap_or(self.revision)),
         }
@@ -194,7 +212,7 @@ impl KvView {
         if at == self.revision {
             return self.live_keys.get(key).map(KeyVersion::decode);
         }
-        self.version_at(self.newest_key_state(key)?, at).map(|(version, _)| version)
+        self.version_at(key, self.newest_key_state(key)?, at).map(|(version, _)| version)
     }
 
     /// Returns the revision that last wrote a key, or `None` if the key does not exist.
@@ -212,13 +230,14 @@ impl KvView {
                 .find_map(|deletion| Some((deletion.revision, deletion.encoded_last_version(key)?)));
             at_and_last.map(|(at, last)| KeyState::BulkDeleted(KeyVersion::decode(last), at))
         };
-        live().or_else(erased).or_else(|| self.history.deleted_key_chain(key).map(KeyState::Deleted))
+        live().or_else(erased).or_else(|| self.history_of(key).deleted_key_chain(key).map(KeyState::Deleted))
     }
 
     /// Returns the version that a key had at revision `at`. If that version ended with the key's deletion, also returns
     /// the deleting revision.
     fn version_at<'a>(
         &'a self,
+        key: &[u8],
         newest: KeyState<'a>,
         at: Revision,
     ) -> Option<(KeyVersion<'a>, Option<Revision>)> {
@@ -231,7 +250,7 @@ impl KvView {
             KeyState::Live(version) | KeyState::BulkDeleted(version, _) => version.older_versions,
             KeyState::Deleted(chain) => chain,
         };
-        let (old, _) = self.history.seek_back_while(chain, |old| old.end_revision > at);
+        let (old, _) = self.history_of(key).seek_back_while(chain, |old| old.end_revision > at);
         let old = old.filter(|old| old.version.mod_revision <= at)?;
         Some((old.version, old.is_deleted().then_some(old.end_revision)))
     }
@@ -255,11 +274,21 @@ impl KvView {
             KeyRange::One(key) => {
                 Box::new(self.get(key, at).map(|version| (key.clone(), Some(version))).into_iter())
             }
-            KeyRange::Between { .. } => Box::new(
-                self.scan_newest(keys, descending)
-                    .map(move |(key, newest)| (key, self.version_at(newest, at).map(|(version, _)| version))),
-            ),
+            KeyRange::Between { .. } => self.scan_at_old_revisions(keys, descending, move |_| at),
         }
+    }
+
+    /// Like [`Self::scan_at_revision`], with a revision for each key.
+    fn scan_at_old_revisions<'a>(
+        &'a self,
+        keys: &KeyRange,
+        descending: bool,
+        revision_of: impl Fn(&[u8]) -> Revision + 'a,
+    ) -> KeyIter<'a, Option<KeyVersion<'a>>> {
+        Box::new(self.scan_newest(keys, descending).map(move |(key, newest)| {
+            let found = self.version_at(&key, newest, revision_of(&key));
+            (key, found.map(|(version, _)| version))
+        }))
     }
 
     /// Iterates in key order over the newest state of each of `remaining_keys`, including deleted ones.
@@ -281,8 +310,10 @@ impl KvView {
 
         let live = self.live_keys.range(from, until);
         let live = live.map(|entry| (entry.key(), KeyState::Live(KeyVersion::decode(entry.content))));
-        let deleted =
-            self.history.deleted_keys(from, until).map(|(key, chain)| (key, KeyState::Deleted(chain)));
+        let deleted = self.histories().map(|(history, ..)| {
+            let keys = history.deleted_keys(from, until);
+            directed(keys.map(|(key, chain)| (key, KeyState::Deleted(chain))), descending)
+        });
         let erased =
             self.bulk_deletions.iter().map(|BulkDeletion { revision: at, remaining_keys, .. }| {
                 let last = |content| KeyState::BulkDeleted(KeyVersion::decode(content), *at);
@@ -291,8 +322,10 @@ impl KvView {
                     descending,
                 )
             });
-        let others = [directed(live, descending), directed(deleted, descending)];
-        Box::new(MergeIter::new(others.into_iter().chain(erased), descending))
+        Box::new(MergeIter::new(
+            [directed(live, descending)].into_iter().chain(deleted).chain(erased),
+            descending,
+        ))
     }
 
     /// Returns the number of keys from `from` up to, but not including, `until`.
@@ -309,12 +342,13 @@ impl KvView {
         limit: usize,
     ) -> Vec<(Revision, Option<KeyVersion<'a>>)> {
         let before = before.unwrap_or(Revision(u64::MAX));
+        let oldest = self.oldest_revision_of_key(key);
         let mut all = Vec::new();
         let mut visit = |version: KeyVersion<'a>, until: Revision, is_deleted: bool| {
-            let deletion = (is_deleted && until >= self.oldest_revision).then_some((until, None));
-            let stored = (until > self.oldest_revision).then_some((version.mod_revision, Some(version)));
+            let deletion = (is_deleted && until >= oldest).then_some((until, None));
+            let stored = (until > oldest).then_some((version.mod_revision, Some(version)));
             all.extend(deletion.into_iter().chain(stored).filter(|(revision, _)| *revision < before));
-            all.len() < limit && until > self.oldest_revision
+            all.len() < limit && until > oldest
         };
 
         let (chain, has_more) = match self.newest_key_state(key) {
@@ -327,8 +361,9 @@ impl KvView {
         };
 
         if has_more {
-            let (_, chain) = self.history.seek_back_while(chain, |old| old.version.mod_revision >= before);
-            let mut older = self.history.iter_chain(chain);
+            let (_, chain) =
+                self.history_of(key).seek_back_while(chain, |old| old.version.mod_revision >= before);
+            let mut older = self.history_of(key).iter_chain(chain);
             while older.next().is_some_and(|old| visit(old.version, old.end_revision, old.is_deleted())) {}
         }
 
@@ -341,7 +376,7 @@ impl KvView {
     pub fn scan_deleted_at(&self, keys: &KeyRange, at: Revision) -> KeyIter<'_, bool> {
         let before = Revision(at.0 - 1);
         Box::new(self.scan_newest(keys, false).map(move |(key, newest)| {
-            let previous = self.version_at(newest, before);
+            let previous = self.version_at(&key, newest, before);
             (key, previous.is_some_and(|(_, deleted)| deleted == Some(at)))
         }))
     }
@@ -452,6 +487,7 @@ impl KvView {
         // Two ops may have deleted the same key.
         changes.dedup_by(|(a, _), (b, _)| a == b);
 
+        let revision = self.revision;
         let mut live = Vec::with_capacity(changes.len());
         for (key, version) in changes {
             let older_versions = match self.live_keys.get(&key).map(<[u8]>::to_vec) {
@@ -461,9 +497,9 @@ impl KvView {
                     self.quota_usage.subtract(&key, &before);
                     self.detach_from_lease(&key, before.lease);
                     match version {
-                        Some(_) => self.history.push((&key, before), self.revision, false),
+                        Some(_) => self.history_of_mut(&key).push((&key, before), revision, false),
                         None => {
-                            self.history.push_deleted((&key, before), self.revision);
+                            self.history_of_mut(&key).push_deleted((&key, before), revision);
                             VersionChain::default()
                         }
                     }
@@ -471,7 +507,7 @@ impl KvView {
                 None if version.is_none() => continue,
                 None => self
                     .recreate_bulk_deleted(&key)
-                    .unwrap_or_else(|| self.history.take_deleted_key_chain(&key)),
+                    .unwrap_or_else(|| self.history_of_mut(&key).take_deleted_key_chain(&key)),
             };
 
             let version = version.map(|version| KeyVersion { older_versions, ..version });
@@ -483,7 +519,7 @@ impl KvView {
             live.push((key, version.map(|version| version.encode())));
         }
 
-        self.history.compact(self.oldest_revision, 2 * live.len());
+        self.free_old_versions(2 * live.len());
         self.live_keys.apply_batch(&live);
     }
 
@@ -507,8 +543,8 @@ impl KvView {
             let version = KeyVersion::decode(entry.content);
             self.release_bulk_deleted(&key, version);
             // Drop versions that are already compacted.
-            if deletion.revision >= self.oldest_revision {
-                self.history.push_deleted((&key, version), deletion.revision);
+            if deletion.revision >= self.oldest_revision_of_key(&key) {
+                self.history_of_mut(&key).push_deleted((&key, version), deletion.revision);
             }
         }
 
@@ -532,8 +568,9 @@ impl KvView {
         deletion.remaining_keys.remove(key);
         self.release_bulk_deleted(key, version);
 
-        let is_readable = deletion.revision >= self.oldest_revision;
-        let chain = is_readable.then(|| self.history.push((key, version), deletion.revision, true));
+        let is_readable = deletion.revision >= self.oldest_revision_of_key(key);
+        let chain =
+            is_readable.then(|| self.history_of_mut(key).push((key, version), deletion.revision, true));
         if deletion.remaining_keys.len() > 0 {
             self.state_hash += deletion.state_hash();
             self.bulk_deletions.insert(at, deletion);
@@ -552,14 +589,16 @@ impl KvView {
         let StoredValueRef::InLog(copy) = copy else { return };
         let (newest, deleted_at) = match self.newest_key_state(key) {
             None => return,
-            Some(KeyState::Deleted(chain)) => return self.history.relocate_value(chain, modified, copy),
+            Some(KeyState::Deleted(chain)) => {
+                return self.history_of_mut(key).relocate_value(chain, modified, copy);
+            }
             Some(KeyState::Live(version)) => (version, None),
             Some(KeyState::BulkDeleted(version, at)) => (version, Some(at)),
         };
         let chain = newest.older_versions;
         let Some(relocated) = newest.with_relocated_value(modified, copy).map(|version| version.encode())
         else {
-            return self.history.relocate_value(chain, modified, copy);
+            return self.history_of_mut(key).relocate_value(chain, modified, copy);
         };
 
         let deletion = deleted_at
@@ -567,17 +606,12 @@ impl KvView {
         deletion.map_or(&mut self.live_keys, |deletion| &mut deletion.remaining_keys).insert(key, &relocated);
     }
 
-    /// Scans the keys from `from` on in ascending order, and yields each with its version at the oldest readable
+    /// Scans the keys from `from` on in ascending order, and yields each with its version at its oldest readable
     /// revision, if it existed then. These versions and the later changes make up all readable versions.
     pub fn scan_at_oldest_revision(&self, from: Bytes) -> KeyIter<'_, Option<KeyVersion<'_>>> {
-        self.scan_at_revision(&KeyRange::Between { from, until: None }, self.oldest_revision, false)
-    }
-
-    /// Returns whether compacted versions still take up memory. Each log entry frees some.
-    #[must_use]
-    pub fn has_unfreed_versions(&self) -> bool {
-        !self.bulk_deletions.is_empty()
-            || self.history.iter().next().is_some_and(|old| old.end_revision < self.oldest_revision)
+        self.scan_at_old_revisions(&KeyRange::Between { from, until: None }, false, |key| {
+            self.oldest_revision_of_key(key)
+        })
     }
 
     /// Iterates over the keys from `from` on in ascending order, with their current versions.
@@ -611,11 +645,14 @@ impl KvView {
             .live_keys
             .range(&[], None)
             .filter_map(move |entry| location(KeyVersion::decode(entry.content)));
-        let oldest = self.oldest_revision;
-        let past = self.history.iter().filter(move |old| old.end_revision > oldest);
+        let past = self.histories().into_iter();
+        let past =
+            past.flat_map(|(history, oldest, _)| history.iter().filter(move |old| old.end_revision > oldest));
         let past = past.filter_map(move |old| location(old.version));
-        let erased = self.bulk_deletions.iter().filter(move |erased| erased.revision > oldest);
-        let erased = erased.flat_map(|erased| erased.remaining_keys.range(&[], None));
+        let erased = self.bulk_deletions.iter().flat_map(move |erased| {
+            let entries = erased.remaining_keys.range(&[], None);
+            entries.filter(move |entry| erased.revision > self.oldest_revision_of_key(&entry.key()))
+        });
         let erased = erased.filter_map(move |entry| location(KeyVersion::decode(entry.content)));
         (live, past.chain(erased))
     }
@@ -672,6 +709,8 @@ impl KvView {
             self.advance_bulk_deletion();
         }
         self.history.clear();
+        self.progress_history.clear();
+        self.progress_compaction_revision = self.progress_compaction_revision.min(revision);
         self.revisions_by_log_time = OrdMap::default();
         self.revision = revision;
         self.oldest_revision = self.revision;
@@ -712,7 +751,7 @@ impl KvView {
         }
 
         self.advance_bulk_deletion();
-        self.history.compact(self.oldest_revision, COMPACTION_BATCH);
+        self.free_old_versions(self.compaction_batch());
     }
 
     /// Returns the view's metadata and blocks for a checkpoint. The blocks are shared, not copied.
@@ -723,12 +762,12 @@ impl KvView {
             all.extend(blocks);
             all[from..].iter().map(Bytes::len).collect()
         };
-        let (past, deleted) = self.history.checkpoint_parts();
         let checkpoint = KvCheckpoint {
             live_block_lengths: lengths(&mut self.live_keys.blocks()),
-            history_block_lengths: lengths(&mut past.blocks()),
-            history_id_range: past.id_range(),
-            deleted_key_block_lengths: lengths(&mut deleted.blocks()),
+            history: self.history.to_checkpoint(&mut lengths),
+            progress_history: self.progress_history.to_checkpoint(&mut lengths),
+            progress_compaction_revision: self.progress_compaction_revision,
+            history_bytes_max: self.history_bytes_max,
             bulk_deletions: self
                 .bulk_deletions
                 .iter()
@@ -768,12 +807,13 @@ impl KvView {
     }
 
     /// Restores the view from a checkpoint. Returns `None` if the blocks do not have the recorded lengths.
-    pub(crate) fn from_checkpoint(checkpoint: KvCheckpoint, mut blocks: Bytes) -> Option<Self> {
+    pub(crate) fn from_checkpoint(checkpoint: KvCheckpoint, mut blocks: CheckpointBlocks) -> Option<Self> {
         let KvCheckpoint {
             live_block_lengths: live,
-            history_block_lengths: past,
-            history_id_range: past_numbers,
-            deleted_key_block_lengths,
+            history,
+            progress_history,
+            progress_compaction_revision,
+            history_bytes_max,
             bulk_deletions: erased,
             newest_and_oldest_revision,
             history_retention_ms,
@@ -781,12 +821,8 @@ impl KvView {
         } = checkpoint;
 
         let live = PackedMap::from_checkpoint_blocks(&mut blocks, live)?;
-        let past = past.into_iter().map(|length| (length <= blocks.len()).then(|| blocks.split_to(length)));
-        let past = PackedList::from_blocks(past.collect::<Option<Vec<_>>>()?, past_numbers);
-        let past = VersionHistory::from_parts(
-            past,
-            PackedMap::from_checkpoint_blocks(&mut blocks, deleted_key_block_lengths)?,
-        );
+        let history = VersionHistory::from_checkpoint(history, &mut blocks)?;
+        let progress_history = VersionHistory::from_checkpoint(progress_history, &mut blocks)?;
         let erased = erased.into_iter().map(|(at, keys)| {
             Some(BulkDeletion::new(at, PackedMap::from_checkpoint_blocks(&mut blocks, keys)?))
         });
@@ -799,7 +835,10 @@ impl KvView {
         let revisions_by_log_time = revisions_by_log_time.into_iter().collect();
         let mut kv = Self {
             live_keys: live,
-            history: past,
+            history,
+            progress_history,
+            progress_compaction_revision,
+            history_bytes_max,
             bulk_deletions: erased,
             revision,
             oldest_revision,
@@ -840,10 +879,10 @@ pub fn encoded_deletion_bytes_max(key: &[u8]) -> usize {
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct KvCheckpoint {
     live_block_lengths: Vec<usize>,
-    history_block_lengths: Vec<usize>,
-    /// The ids of the first old version and of the next one.
-    history_id_range: [u64; 2],
-    deleted_key_block_lengths: Vec<usize>,
+    history: HistoryCheckpoint,
+    progress_history: HistoryCheckpoint,
+    progress_compaction_revision: Revision,
+    history_bytes_max: u64,
     bulk_deletions: Vec<(Revision, Vec<usize>)>,
     /// The newest revision, and the oldest revision that clients can read.
     newest_and_oldest_revision: [Revision; 2],

@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use crate::state_hash::StateHash;
 
 /// Maximum size of an inline value in bytes. Every counter fits, so the leader never reads the log to add to one.
-const INLINE_BYTES_MAX: usize = 20;
+pub(super) const INLINE_BYTES_MAX: usize = 20;
 
 /// Typical size of an encoded version in bytes.
 pub(super) const ENCODED_BYTES: usize = 48;

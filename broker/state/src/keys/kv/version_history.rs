@@ -11,14 +11,15 @@
 //! the chain. Each version also has a jump pointer to a much older one, so any of a million versions is about 50 hops
 //! away: see E. W. Myers, "An applicative random-access stack" (1983).
 
+use bytes::Bytes;
 use sequor_protocol::Revision;
 use serde::{Deserialize, Serialize};
 
 use super::{
     append_only_list::PackedList,
-    version_encoding::{ENCODED_BYTES, KeyVersion, ValueLocation, VersionChain},
+    version_encoding::{ENCODED_BYTES, INLINE_BYTES_MAX, KeyVersion, ValueLocation, VersionChain},
 };
-use crate::{packed_map::PackedMap, state_hash::StateHash};
+use crate::{packed_map::PackedMap, shared_block::CheckpointBlocks, state_hash::StateHash};
 
 /// Every `STRIDE`-th version of a key, starting with the first, is a *milestone*: a node of the skip list over the
 /// key's versions. Only milestones are targets of jump pointers, because computing their own jump pointers is more
@@ -75,6 +76,17 @@ impl<'a> OldVersion<'a> {
         matches!(self.end_reason, VersionEndReason::Deleted(_))
     }
 
+    /// Returns the bytes that the version counts towards the size limit. Like the state hash, this estimate of its
+    /// memory does not depend on the location of the value.
+    fn size_bytes(&self) -> u64 {
+        let key_bytes = match self.end_reason {
+            VersionEndReason::Replaced(_) => 0,
+            // The index of the deleted keys has a second copy.
+            VersionEndReason::Deleted(key) => 2 * key.len(),
+        };
+        (ENCODED_BYTES + self.version.value.value_bytes().min(INLINE_BYTES_MAX) + key_bytes) as u64
+    }
+
     fn state_hash(&self) -> StateHash {
         let key = match self.end_reason {
             VersionEndReason::Replaced(hash) => StateHash(u64::from_le_bytes(hash)),
@@ -97,9 +109,40 @@ pub(super) struct VersionHistory {
     versions: PackedList,
     deleted_keys: PackedMap,
     state_hash: StateHash,
+    /// The sum of the sizes of `versions`.
+    size_bytes: u64,
+}
+
+/// The metadata of a history in a checkpoint. The vectors hold the lengths of its blocks in bytes.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct HistoryCheckpoint {
+    version_block_lengths: Vec<usize>,
+    /// The ids of the first old version and of the next one.
+    id_range: [u64; 2],
+    deleted_key_block_lengths: Vec<usize>,
 }
 
 impl VersionHistory {
+    /// Returns the bytes that count towards the size limit.
+    pub(super) fn size_bytes(&self) -> u64 {
+        self.size_bytes
+    }
+
+    /// Returns the oldest revision that may stay readable, for the history to shrink to `bytes_max` bytes or by
+    /// `max_versions` versions. Returns 0 if the history is within the limit.
+    pub(super) fn oldest_revision_within(&self, bytes_max: u64, max_versions: usize) -> Revision {
+        let mut oldest = Revision(0);
+        let mut size_bytes = self.size_bytes;
+        let mut versions = self.iter().take(max_versions);
+        while size_bytes > bytes_max
+            && let Some(old) = versions.next()
+        {
+            size_bytes -= old.size_bytes();
+            oldest = oldest.max(old.end_revision.plus(1));
+        }
+        oldest
+    }
+
     /// Returns the number of versions.
     pub(super) fn len(&self) -> usize {
         self.versions.len()
@@ -131,6 +174,7 @@ impl VersionHistory {
         };
         let old = OldVersion { version, end_revision: until, end_reason };
         self.state_hash += old.state_hash();
+        self.size_bytes += old.size_bytes();
 
         let len = version.older_versions.len + 1;
         let newest_id = self.versions.push(&old.encode());
@@ -227,11 +271,12 @@ impl VersionHistory {
         let compacted = versions.take_while(|(_, old)| old.end_revision < oldest).map(|(id, old)| {
             let key =
                 if let VersionEndReason::Deleted(key) = old.end_reason { Some(key.to_vec()) } else { None };
-            (id, old.state_hash(), key)
+            (id, old.state_hash(), old.size_bytes(), key)
         });
 
-        for (id, state_hash, key) in compacted.collect::<Vec<_>>() {
+        for (id, state_hash, size_bytes, key) in compacted.collect::<Vec<_>>() {
             self.state_hash -= state_hash;
+            self.size_bytes -= size_bytes;
             self.versions.trim_before(id + 1);
             if let Some(key) =
                 key.filter(|key| self.deleted_key_chain(key).is_some_and(|chain| chain.newest_id == id))
@@ -247,28 +292,49 @@ impl VersionHistory {
         *self = Self { versions: self.versions.clone(), ..Self::default() };
     }
 
-    /// Returns a copy whose hash is recomputed from all items.
+    /// Returns a copy whose hash and size are recomputed from all items.
     pub(super) fn with_recomputed_hash(&self) -> Self {
         let mut state_hash = StateHash::default();
-        self.iter().for_each(|old| state_hash += old.state_hash());
+        let mut size_bytes = 0;
+        for old in self.iter() {
+            state_hash += old.state_hash();
+            size_bytes += old.size_bytes();
+        }
         self.deleted_keys(&[], None).for_each(|(key, chain)| state_hash += hash_deleted_key(&key, chain));
-        Self { state_hash, ..self.clone() }
+        Self { state_hash, size_bytes, ..self.clone() }
     }
 
-    /// Returns the parts that a checkpoint stores.
-    pub(super) fn checkpoint_parts(&self) -> (&PackedList, &PackedMap) {
-        (&self.versions, &self.deleted_keys)
+    /// Returns the metadata for a checkpoint. `add_blocks` stores blocks, and returns their lengths.
+    pub(super) fn to_checkpoint(
+        &self,
+        mut add_blocks: impl FnMut(&mut dyn Iterator<Item = Bytes>) -> Vec<usize>,
+    ) -> HistoryCheckpoint {
+        HistoryCheckpoint {
+            version_block_lengths: add_blocks(&mut self.versions.blocks()),
+            id_range: self.versions.id_range(),
+            deleted_key_block_lengths: add_blocks(&mut self.deleted_keys.blocks()),
+        }
     }
 
-    pub(super) fn from_parts(versions: PackedList, deleted_keys: PackedMap) -> Self {
-        Self { versions, deleted_keys, state_hash: StateHash::default() }.with_recomputed_hash()
+    /// Restores the history from the start of `blocks`. Returns `None` if that is too short.
+    pub(super) fn from_checkpoint(
+        checkpoint: HistoryCheckpoint,
+        blocks: &mut CheckpointBlocks,
+    ) -> Option<Self> {
+        let versions =
+            checkpoint.version_block_lengths.into_iter().map(|length| blocks.next_block::<Vec<u8>>(length));
+        let versions = PackedList::from_blocks(versions.collect::<Option<_>>()?, checkpoint.id_range);
+        let deleted_keys = PackedMap::from_checkpoint_blocks(blocks, checkpoint.deleted_key_block_lengths)?;
+        Some(Self { versions, deleted_keys, ..Self::default() }.with_recomputed_hash())
     }
 
     /// Recomputes the length and the hash, and asserts that each deleted key leads to its last version.
     pub(super) fn check_invariants(&self) {
         self.deleted_keys.check_invariants();
         assert_eq!(self.len(), self.versions.iter().count(), "the number of old versions");
-        assert_eq!(self.state_hash, self.with_recomputed_hash().state_hash, "the hash of the old versions");
+        let recomputed = self.with_recomputed_hash();
+        assert_eq!(self.size_bytes, recomputed.size_bytes, "the size of the old versions");
+        assert_eq!(self.state_hash, recomputed.state_hash, "the hash of the old versions");
         for (key, chain) in self.deleted_keys(&[], None) {
             let reason = self.get(chain.newest_id).map(|last| last.end_reason);
             assert!(

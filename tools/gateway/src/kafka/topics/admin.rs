@@ -18,7 +18,7 @@ use kafka_protocol::{
     },
 };
 use sequor_client::{
-    CallError, Offset,
+    CallError, Offset, TopicRetention,
     protocol::{
         ChangeTopicRequest, Rejection, TopicChange, TopicId, check_parent_topic_name,
         partition::PARTITIONS_MAX,
@@ -27,8 +27,9 @@ use sequor_client::{
 use uuid::Uuid;
 
 use super::{
-    config::TopicConfig, fetch_topic_bounds, fetch_topic_by_id, fetch_topic_info, partition_name,
-    require_manage_permission, topic_uuid,
+    config::{DescribedSettings, TopicConfig},
+    fetch_topic_bounds, fetch_topic_by_id, fetch_topic_info, partition_name, require_manage_permission,
+    topic_uuid,
 };
 use crate::kafka::{
     connection::Connection,
@@ -53,8 +54,8 @@ pub(in crate::kafka) async fn create_topics(
         };
         let result = CreatableTopicResult::default().with_name(topic.name);
         let result = result.with_error_code(created.error_code()).with_error_message(created.error_message());
-        let Ok((id, partitions, config)) = created else { return result };
-        let settings = config.describe_settings().into_iter().map(|(name, (value, source))| {
+        let Ok((id, partitions, settings)) = created else { return result };
+        let settings = settings.into_iter().map(|(name, (value, source))| {
             CreatableTopicConfigs::default()
                 .with_name(name.into())
                 .with_value(Some(value.into()))
@@ -73,7 +74,7 @@ async fn create_topic(
     connection: &Connection,
     topic: &CreatableTopic,
     validate_only: bool,
-) -> Result<(Uuid, NonZeroU32, TopicConfig)> {
+) -> Result<(Uuid, NonZeroU32, DescribedSettings)> {
     let client = &connection.user.client;
     let name = topic.name.as_str();
     require_manage_permission(connection, name).await?;
@@ -104,13 +105,18 @@ async fn create_topic(
         config.set(&setting.name, setting.value.as_deref())?;
     }
 
+    let gateway = &connection.server.users.gateway_user;
+    let rules = gateway.client.topics().retention_rules().await?;
+    let longest = rules.iter().rfind(|rule| name.starts_with(&rule.prefix));
+    let inherited = longest.map_or(TopicRetention::FOREVER, |rule| rule.retention);
+    let settings = config.describe_settings(inherited);
     if validate_only {
-        return Ok((Uuid::nil(), partitions, config));
+        return Ok((Uuid::nil(), partitions, settings));
     }
 
-    let created = client.topics().create_partitioned(name, config.retention(), partitions).await?;
-    config.store(&connection.server.users.gateway_user.kv, &created).await?;
-    Ok((topic_uuid(connection.server.timeline_hash, created.id), partitions, config))
+    let created = client.topics().create_partitioned(name, config.retention(inherited), partitions).await?;
+    config.store(&gateway.kv, &created).await?;
+    Ok((topic_uuid(connection.server.timeline_hash, created.id), partitions, settings))
 }
 
 fn parse_partition_count(count: i32) -> Result<NonZeroU32> {

@@ -2,6 +2,9 @@
 //!
 //! A retention does not tell which settings have selected it. So a key holds them as they were given, together with the
 //! topic's id. They apply as long as they match the topic, which other clients may alter, or delete and create again.
+//!
+//! Kafka inherits each of the two limits separately, but a topic's own retention has both. So a topic that sets one
+//! limit copies the other from its rule. If the rule changes later, the copy counts as a setting of the topic.
 
 use std::collections::BTreeMap;
 
@@ -17,9 +20,13 @@ use crate::kafka::{
     stored::{StoredTopicConfig, TOPIC_CONFIG},
 };
 
-/// The source of a setting that was set for the topic, and that of a default.
+/// The sources of a setting: the topic, a retention rule (`DYNAMIC_DEFAULT_BROKER_CONFIG`), and a built-in default.
 const TOPIC_SOURCE: i8 = 1;
+const RULE_SOURCE: i8 = 3;
 const DEFAULT_SOURCE: i8 = 5;
+
+/// The value and the source of each setting, by name.
+pub(super) type DescribedSettings = BTreeMap<String, (String, i8)>;
 
 /// The values of `cleanup.policy`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -46,12 +53,14 @@ impl TopicConfig {
     pub(super) async fn load(kv: &Kv, topic: &TopicInfo) -> Result<Self> {
         let item = kv.get(TOPIC_CONFIG.key(&topic.name)).await?;
         let stored = item.as_ref().map(StoredTopicConfig::decode).transpose()?;
-        let config =
-            stored.filter(|stored| stored.topic == topic.id).map(|stored| stored.config).unwrap_or_default();
-        Ok(if config.retention() == topic.retention {
+        let Some(stored) = stored.filter(|stored| stored.topic == topic.id) else {
+            return Ok(Self::from_topic(topic));
+        };
+        let config = stored.config.with_copied_limits(topic);
+        Ok(if config.retention(topic.retention_rule.retention) == topic.retention {
             config
         } else {
-            Self { ignored: config.ignored, ..Self::from_retention(topic.retention) }
+            Self { ignored: config.ignored, ..Self::from_topic(topic) }
         })
     }
 
@@ -71,11 +80,34 @@ impl TopicConfig {
         Ok(())
     }
 
+    fn from_topic(topic: &TopicInfo) -> Self {
+        Self::from_retention(topic.retention).with_copied_limits(topic)
+    }
+
+    /// Sets each unset limit that differs from the topic's rule, so that a change of another setting keeps it.
+    fn with_copied_limits(mut self, topic: &TopicInfo) -> Self {
+        let differing = |limit: fn(TopicRetention) -> Option<u64>| {
+            let actual = limit(topic.effective_retention);
+            (actual != limit(topic.retention_rule.retention)).then(|| actual.map_or(-1, to_setting))
+        };
+        if self.policy != CleanupPolicy::Compact {
+            self.retention_ms = self.retention_ms.or(differing(TopicRetention::age_limit_ms));
+            self.retention_bytes = self.retention_bytes.or(differing(TopicRetention::size_limit_bytes));
+        }
+        self
+    }
+
     fn from_retention(retention: TopicRetention) -> Self {
-        let clamp = |limit: u64| i64::try_from(limit).unwrap_or(i64::MAX);
-        let retention_ms =
-            if retention == TopicRetention::FOREVER { Some(-1) } else { retention.age_limit_ms().map(clamp) };
-        Self { retention_ms, retention_bytes: retention.size_limit_bytes().map(clamp), ..Self::default() }
+        let retention_ms = if retention == TopicRetention::FOREVER {
+            Some(-1)
+        } else {
+            retention.age_limit_ms().map(to_setting)
+        };
+        Self {
+            retention_ms,
+            retention_bytes: retention.size_limit_bytes().map(to_setting),
+            ..Self::default()
+        }
     }
 
     /// Sets a value, or resets it if it is `None`. Any name can be reset, as a mirror of a newer Kafka does.
@@ -114,58 +146,49 @@ impl TopicConfig {
         Ok(())
     }
 
-    pub(super) fn retention(&self) -> TopicRetention {
-        let limit = |setting: Option<i64>| u64::try_from(setting?).ok();
-        match (limit(self.retention_ms), limit(self.retention_bytes)) {
+    /// Returns the topic's own retention for these settings, given the retention of its rule.
+    pub(super) fn retention(&self, inherited: TopicRetention) -> TopicRetention {
+        let limit = |setting: Option<i64>, inherited| setting.map_or(inherited, |it| u64::try_from(it).ok());
+        match (self.retention_ms, self.retention_bytes) {
             _ if self.policy == CleanupPolicy::Compact => TopicRetention::FOREVER,
-            (None, None) if self.retention_ms.is_none() => TopicRetention::Log,
-            (age_ms, bytes) => TopicRetention::Own { age_ms, bytes },
+            (None, None) => TopicRetention::Inherited,
+            (age_ms, bytes) => TopicRetention::Own {
+                age_ms: limit(age_ms, inherited.age_limit_ms()),
+                bytes: limit(bytes, inherited.size_limit_bytes()),
+            },
         }
     }
 
-    /// Returns the value and the source of each setting, by name.
-    pub(super) fn describe_settings(&self) -> BTreeMap<String, (String, i8)> {
-        let limit = |name, setting: Option<i64>| (name, setting.unwrap_or(-1).to_string(), setting.is_some());
-        let policy = match self.policy {
-            CleanupPolicy::Delete => "delete",
-            CleanupPolicy::Compact => "compact",
-            CleanupPolicy::CompactAndDelete => "compact,delete",
+    /// Returns the settings of a topic whose rule has the retention `inherited`.
+    pub(super) fn describe_settings(&self, inherited: TopicRetention) -> DescribedSettings {
+        let limit = |name, setting: Option<i64>, inherited: Option<u64>| match (
+            setting,
+            inherited.filter(|_| self.policy != CleanupPolicy::Compact),
+        ) {
+            (Some(own), _) => (name, own.to_string(), TOPIC_SOURCE),
+            (None, Some(inherited)) => (name, to_setting(inherited).to_string(), RULE_SOURCE),
+            (None, None) => (name, "-1".to_owned(), DEFAULT_SOURCE),
+        };
+        let (policy, policy_source) = match self.policy {
+            CleanupPolicy::Delete => ("delete", DEFAULT_SOURCE),
+            CleanupPolicy::Compact => ("compact", TOPIC_SOURCE),
+            CleanupPolicy::CompactAndDelete => ("compact,delete", TOPIC_SOURCE),
         };
         let own = [
-            ("cleanup.policy", policy.to_owned(), self.policy != CleanupPolicy::Delete),
-            limit("retention.ms", self.retention_ms),
-            limit("retention.bytes", self.retention_bytes),
-            ("max.message.bytes", BATCH_BYTES_MAX.to_string(), false),
-            ("message.timestamp.type", "CreateTime".to_owned(), false),
+            ("cleanup.policy", policy.to_owned(), policy_source),
+            limit("retention.ms", self.retention_ms, inherited.age_limit_ms()),
+            limit("retention.bytes", self.retention_bytes, inherited.size_limit_bytes()),
+            ("max.message.bytes", BATCH_BYTES_MAX.to_string(), DEFAULT_SOURCE),
+            ("message.timestamp.type", "CreateTime".to_owned(), DEFAULT_SOURCE),
         ];
-        let ignored = self.ignored.iter().map(|(name, value)| (name.as_str(), value.clone(), true));
-        let all = own.into_iter().chain(ignored);
-        all.map(|(name, value, is_set)| {
-            (name.to_owned(), (value, if is_set { TOPIC_SOURCE } else { DEFAULT_SOURCE }))
-        })
-        .collect()
+        let ignored = self.ignored.iter().map(|(name, value)| (name.as_str(), value.clone(), TOPIC_SOURCE));
+        own.into_iter()
+            .chain(ignored)
+            .map(|(name, value, source)| (name.to_owned(), (value, source)))
+            .collect()
     }
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn retention(settings: &[(&str, &str)]) -> TopicRetention {
-        let mut config = TopicConfig::default();
-        settings.iter().for_each(|(name, value)| config.set(name, Some(value)).unwrap());
-        config.retention()
-    }
-
-    #[test]
-    fn the_settings_select_a_retention() {
-        let hour = TopicRetention::Own { age_ms: Some(3_600_000), bytes: None };
-        assert_eq!(retention(&[("retention.bytes", "-1")]), TopicRetention::Log);
-        assert_eq!(retention(&[("retention.ms", "-1")]), TopicRetention::FOREVER);
-        assert_eq!(retention(&[("retention.ms", "3600000"), ("cleanup.policy", "compact,delete")]), hour);
-        assert_eq!(
-            retention(&[("retention.ms", "5"), ("cleanup.policy", "compact")]),
-            TopicRetention::FOREVER
-        );
-    }
+fn to_setting(limit: u64) -> i64 {
+    i64::try_from(limit).unwrap_or(i64::MAX)
 }

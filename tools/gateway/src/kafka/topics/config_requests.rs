@@ -10,6 +10,7 @@ use kafka_protocol::{
         incremental_alter_configs_response,
     },
 };
+use sequor_client::ShorteningPolicy;
 
 use super::{config::TopicConfig, fetch_topic_info, require_manage_permission};
 use crate::kafka::{
@@ -55,7 +56,7 @@ async fn describe_config(
     let topic = fetch_topic_info(&connection.user.client, &resource.resource_name).await?;
     let config = TopicConfig::load(&connection.server.users.gateway_user.kv, &topic).await?;
     let wanted = resource.configuration_keys.as_deref().unwrap_or_default();
-    let mut settings = config.describe_settings();
+    let mut settings = config.describe_settings(topic.retention_rule.retention);
     settings.retain(|name, _| wanted.is_empty() || wanted.iter().any(|it| it.as_str() == name));
     let described = settings.into_iter().map(|(name, (value, source))| {
         DescribeConfigsResourceResult::default()
@@ -156,8 +157,10 @@ async fn alter_config(
     if validate_only || config == before {
         return Ok(());
     }
-    if config.retention() != topic.retention {
-        topic = client.topics().set_retention(name, config.retention()).await?;
+    let retention = config.retention(topic.retention_rule.retention);
+    if retention != topic.retention {
+        // Kafka's protocol has no confirmation, so an authorized request counts as one.
+        topic = client.topics().set_retention(name, retention, ShorteningPolicy::Allow).await?;
     }
     config.store(kv, &topic).await
 }

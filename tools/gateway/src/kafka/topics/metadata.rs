@@ -132,7 +132,7 @@ async fn find_or_create_topic(
     Ok(match client.topics().get(name).await? {
         Some(topic) => topic,
         None if may_create && is_allowed => {
-            match client.topics().create(name, TopicRetention::Log).await {
+            match client.topics().create(name, TopicRetention::Inherited).await {
                 Ok(created) => created,
                 // Another client may have just created it with another retention.
                 Err(error) => client.topics().get(name).await?.ok_or(error)?,

@@ -33,9 +33,9 @@ impl KafkaError {
     pub(in crate::kafka) fn into_coordinator_error(self) -> Self {
         let code = match self.code {
             ResponseError::TopicAuthorizationFailed => ResponseError::GroupAuthorizationFailed,
-            ResponseError::NotLeaderOrFollower | ResponseError::RequestTimedOut => {
-                ResponseError::CoordinatorNotAvailable
-            }
+            ResponseError::NotLeaderOrFollower
+            | ResponseError::RequestTimedOut
+            | ResponseError::KafkaStorageError => ResponseError::CoordinatorNotAvailable,
             // An earlier batch has exceeded the limits of the transaction.
             ResponseError::InvalidRecord => ResponseError::TransactionAbortable,
             other => other,

@@ -72,8 +72,8 @@ async fn describe_partition(client: &Client, lag: &GroupLag) -> Result<Value, Cl
 
 /// Returns the totals of some partitions. An empty topic name stands for the log.
 fn summarize(name: &str, lags: &[GroupLag]) -> Value {
-    let topics: BTreeSet<_> =
-        lags.iter().map(|lag| lag.group.filter.topic.as_deref().map_or("", parent_or_own_name)).collect();
+    let selectors = lags.iter().map(|lag| lag.group.filter.topic_selector().unwrap_or_default());
+    let topics: BTreeSet<_> = selectors.map(|name| parent_or_own_name(&name).to_owned()).collect();
     json!({
         "name": name,
         "topics": topics,

@@ -30,7 +30,7 @@ pub(super) async fn list(client: &Client, query: &Query) -> Result<Value, CliErr
     let wanted = match (query.offset, query.time) {
         (Some(offset), _) => offset,
         (None, Some(ms)) => offset_at_time(client, &filter, ms).await?.0,
-        (None, None) if filter.matches_all() => page_end.0.saturating_sub(ROWS_MAX as u64),
+        (None, None) if filter.topic.is_some() => page_end.0.saturating_sub(ROWS_MAX as u64),
         (None, None) => {
             let earlier = LogBounds { end: page_end, ..bounds };
             start_of_last_n_matches(&filter, ROWS_MAX as u64, READ_TIMEOUT, client, &earlier).await?.0
@@ -92,7 +92,13 @@ async fn read_record_range(
     convert: impl Fn(TailRecord) -> Value,
 ) -> Result<Vec<Value>, CliError> {
     let mut tail = client
-        .tail_filtered(from, topic.map(RecordFilter::topic).unwrap_or_default().skipping_removed_before(end))
+        .tail_filtered(
+            from,
+            topic
+                .map(RecordFilter::topic)
+                .unwrap_or_default()
+                .skipping_removals_up_to(sequor_client::RemovalId::ALL),
+        )
         .await?;
     let mut rows = Vec::new();
     while rows.len() < ROWS_MAX

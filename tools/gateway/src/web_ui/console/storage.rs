@@ -27,6 +27,7 @@ fn describe_disk(health: &BrokerHealth) -> Value {
     let checkpoint = health.usage.iter().find(|usage| usage.of == LimitedResourceKind::CheckpointBytes);
     json!({
         "space": health.disk_space,
+        "retained": health.retention.space,
         "log_bytes": pinned_bytes(&health.retention.pins),
         "pins": pins.collect::<Vec<_>>(),
         "checkpoint_bytes": checkpoint.map(|usage| usage.count),
@@ -36,15 +37,15 @@ fn describe_disk(health: &BrokerHealth) -> Value {
 }
 
 /// Returns the size of all pinned segments, each counted once. The pins of the state and of transfers all end where the
-/// readable records start. The pin of the checkpoints ends where the state's oldest one starts.
+/// window starts. The pin of the checkpoints ends where the state's oldest one starts.
 fn pinned_bytes(pins: &[LogPin]) -> u64 {
-    let mut records = 0;
+    let mut window = 0;
     let mut state = 0;
     let mut checkpoints = 0;
     let mut transfers = 0;
     for pin in pins {
         let largest = match pin.holder {
-            LogPinHolder::Records => &mut records,
+            LogPinHolder::Window => &mut window,
             LogPinHolder::KeyHistory
             | LogPinHolder::Values
             | LogPinHolder::Topics
@@ -54,5 +55,5 @@ fn pinned_bytes(pins: &[LogPin]) -> u64 {
         };
         *largest = pin.bytes.max(*largest);
     }
-    records + transfers.max(state + checkpoints)
+    window + transfers.max(state + checkpoints)
 }

@@ -1,8 +1,9 @@
 //! Topics and their partitions, with the fields of `sequor topic list -o json`.
 
-use std::cmp::Reverse;
-
-use sequor_cli_common::{exit_codes::CliError, reports::topics::TopicSummary};
+use sequor_cli_common::{
+    exit_codes::CliError,
+    reports::{largest_topics::fetch_topics_by_size, topics::TopicSummary},
+};
 use sequor_client::{
     Client,
     protocol::{ListTopicsRequest, parent_or_own_name},
@@ -37,8 +38,7 @@ pub(super) async fn list(client: &Client, query: &Query) -> Result<Value, CliErr
 
 /// Returns one page of the topics by descending size. It reads all topics.
 pub(super) async fn list_largest(client: &Client, query: &Query) -> Result<Value, CliError> {
-    let mut topics = TopicSummary::from_listing(client.topics().list("").await?);
-    topics.sort_by_cached_key(|topic| Reverse(topic.bytes()));
+    let topics = fetch_topics_by_size(client).await?;
     let mut page = Page::new(&topics, query.skip).to_json(|topic| json!(topic.to_json()));
     page["bytes"] = topics.iter().map(TopicSummary::bytes).sum::<u64>().into();
     Ok(page)

@@ -10,11 +10,13 @@ import { card, facts, link, numeric, pagedTable, pager, topicLink } from "./widg
 
 const lastWrite = (topic) => formatTimestamp(topic.last_write_ms ?? 0);
 
+const retentionWithSource = (topic) => `${formatRetention(topic.retention)} (${topic.retention_source})`;
+
 export function topicsPage(query) {
   const columns = [["Topic", "data name"], ...numeric("Partitions", "Records", "Size", "Retention", "Last write")];
   const row = (topic) => {
     const counts = [topic.partitions, topic.records].map(formatNumber);
-    const retention = formatRetention(topic.retention);
+    const retention = retentionWithSource(topic);
     return ["", topicLink(topic.name), ...counts, formatBytes(topic.bytes), retention, lastWrite(topic)];
   };
   const render = ({ rows, next }) => [
@@ -43,7 +45,7 @@ const summary = (topic) =>
     Size: formatBytes(topic.bytes),
     "First offset": topic.partitions === 1 && formatNumber(topic.first_offset),
     "End offset": topic.partitions === 1 && formatNumber(topic.end_offset),
-    Retention: formatRetention(topic.retention),
+    Retention: retentionWithSource(topic),
     "Last write": lastWrite(topic),
   });
 
