@@ -12,6 +12,7 @@ use sequor_wal::{Index, Log};
 
 use super::{
     indexed_state_machine::AppliedView,
+    relocation::ITEMS_PER_SLICE,
     retention::is_reclaim_urgent,
     state_pins::{StatePins, staged_run_sizes},
 };
@@ -72,6 +73,11 @@ pub(super) fn reclaim_target(applied: AppliedView<'_>, newest: &StatePins, limit
         live_bytes <= log.settings().segment_bytes / NEGLIGIBLE_DIVISOR || is_reclaim_urgent(applied)
     };
 
+    // Each slice of the scan of the keys may write a block and a sync marker for one value. Without this cost, the
+    // leader could keep relocating in order to free the padding of the previous relocation.
+    let slice_count = (applied.machine().kv().len() / ITEMS_PER_SLICE) as u64;
+    let mut padding_bytes = slice_count * 2 * u64::from(log.settings().alignment);
+
     let first_needed = newest.first_needed_index();
     let mut start = first_needed;
     let mut gain = 0;
@@ -82,6 +88,9 @@ pub(super) fn reclaim_target(applied: AppliedView<'_>, newest: &StatePins, limit
         let live_bytes = newest.live_bytes_in(start..boundary);
         let earlier_gain = gain;
         gain += i128::from(file_bytes) - cost(live_bytes);
+        if live_bytes > 0 {
+            gain -= cost(std::mem::take(&mut padding_bytes));
+        }
         if gain > best_gain {
             best_gain = gain;
             target = if may_end_with(live_bytes) {

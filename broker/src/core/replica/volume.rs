@@ -27,8 +27,8 @@ const HEADROOM_DIVISOR: u64 = 32;
 const RELOCATED_BYTES_PER_CREDIT: u64 = 2 * HEADROOM_DIVISOR;
 /// Maximum unused credit in bytes. It covers the largest request.
 const CREDIT_BYTES_MAX: u64 = 2 << 20;
-/// A lower capacity counts only after this many microseconds, because a file system frees deleted files with a delay.
-const CAPACITY_DELAY_US: u64 = 2_000_000;
+/// The capacity is the highest of at least this many samples, because a file system frees deleted files with a delay.
+const CAPACITY_SAMPLES: u32 = 20;
 /// The growth of the live data is averaged over one to two periods of this many microseconds.
 const GROWTH_PERIOD_US: u64 = 3_600_000_000;
 /// A shorter measurement is extrapolated as if it had lasted this many microseconds.
@@ -59,7 +59,9 @@ pub(in crate::core) struct Volume {
     pub(in crate::core) is_in_headroom: bool,
     append_credit_bytes: Cell<u64>,
     capacity_bytes: u64,
-    capacity_confirmed_at: MonotonicTime,
+    /// The highest of the last `sample_count` samples of the capacity.
+    recent_capacity_bytes: u64,
+    sample_count: u32,
     /// The live bytes at the start of the previous period and of the current one.
     live_samples: Option<[(MonotonicTime, u64); 2]>,
 }
@@ -104,11 +106,12 @@ impl Volume {
         };
         let measured = log.total_segment_bytes().saturating_add(free);
         let measured = measured.saturating_sub(missing_spares * log.settings().segment_bytes);
-        if is_deleting || measured >= self.capacity_bytes {
-            self.capacity_bytes = self.capacity_bytes.max(measured);
-            self.capacity_confirmed_at = now;
-        } else if now.micros_since(self.capacity_confirmed_at) >= CAPACITY_DELAY_US {
-            self.capacity_bytes = measured;
+        self.capacity_bytes = self.capacity_bytes.max(measured);
+        self.recent_capacity_bytes = self.recent_capacity_bytes.max(measured);
+        self.sample_count += u32::from(!is_deleting);
+        if self.sample_count == CAPACITY_SAMPLES {
+            self.capacity_bytes = std::mem::take(&mut self.recent_capacity_bytes);
+            self.sample_count = 0;
         }
 
         let capacity = self.capacity_bytes;
