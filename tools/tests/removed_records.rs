@@ -64,3 +64,27 @@ fn missing_does_not_repeat_removed_lines_after_an_older_record_of_another_topic(
     run(&cluster, "append --producer p --missing", "1\n2\n3\n4\n5\n");
     assert_eq!(run(&cluster, "tail --from start", ""), "old\n3\n5\n4\n");
 }
+
+#[test]
+fn missing_refuses_to_repeat_the_lines_of_a_deleted_topic() {
+    let cluster = Cluster::start_single();
+    run(&cluster, "append --producer p --topic t", "1\n2\n");
+    run(&cluster, "topic delete t --yes", "");
+    run(&cluster, "append --producer p --topic t --continue", "3\n");
+    let missing = ["append", "--producer", "p", "--topic", "t", "--missing"];
+    let (code, _, stderr) = cluster.run_with_input(&missing, b"1\n2\n3\n4\n");
+    assert!(code == 3 && stderr.contains("in a deleted topic"), "{stderr}");
+    run(&cluster, "append --producer new --topic t", "4\n");
+    assert_eq!(run(&cluster, "tail --topic t", ""), "3\n4\n");
+}
+
+#[test]
+fn missing_does_not_take_the_records_of_another_topic_for_trimmed_lines() {
+    let cluster = Cluster::start_single();
+    run(&cluster, "append --producer p --topic other", "x\n");
+    run(&cluster, "append --topic t", "old\n");
+    run(&cluster, "topic trim t --before 1", "");
+    run(&cluster, "append --producer p --topic t --continue", "2\n");
+    run(&cluster, "append --producer p --topic t --missing", "1\n2\n");
+    assert_eq!(run(&cluster, "tail --topic t", ""), "2\n1\n");
+}

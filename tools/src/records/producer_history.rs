@@ -8,7 +8,10 @@ use std::{collections::VecDeque, time::Duration};
 use sequor_cli_common::{connection, exit_codes::CliError};
 use sequor_client::{
     Client, Tail, TailError, TailRecord,
-    protocol::{ListTopicsRequest, Offset, ProducerInfo, RecordFilter, Sequence, batch::Record},
+    core::SubscriptionFailure,
+    protocol::{
+        ListTopicsRequest, Offset, ProducerInfo, RecordFilter, Rejection, RemovalId, Sequence, batch::Record,
+    },
 };
 
 /// Reads a producer's records in order.
@@ -114,6 +117,35 @@ pub(crate) async fn removed_record_count(client: &Client, topic: Option<&str>) -
     }
     let page = client.call(ListTopicsRequest { from: String::new(), limit: 1 }).await?;
     Ok(page.topics.first().map_or(0, |unnamed| unnamed.first.0))
+}
+
+/// Returns how many records of a producer before a sequence number any topic retains, or 0 if the client may not read
+/// the whole log.
+///
+/// # Errors
+/// Fails if the log cannot be read for another reason.
+pub(crate) async fn count_retained_before(
+    client: &Client,
+    producer: &ProducerInfo,
+    end_sequence: u64,
+) -> Result<u64, CliError> {
+    let log = client.end().await?;
+    let filter = RecordFilter { producer: Some(producer.name.clone()), ..RecordFilter::default() };
+    let mut tail = client.tail_filtered(log.first, filter.skipping_removals_up_to(RemovalId::ALL)).await?;
+    let mut count = 0;
+    loop {
+        match tail.next_batch_before(log.end).await {
+            Ok(Some(read)) if read.batch.producer() != producer.id => {}
+            Ok(Some(read)) if read.batch.end_sequence().0 <= end_sequence => {
+                count += read.end_offset().0 - read.first_offset.0;
+            }
+            Ok(_)
+            | Err(TailError::Failed(SubscriptionFailure::Rejected(Rejection::PermissionDenied { .. }))) => {
+                return Ok(count);
+            }
+            Err(error) => return Err(error.into()),
+        }
+    }
 }
 
 /// Returns a record as its producer wrote it, with its topic.

@@ -108,9 +108,14 @@ impl WrittenRecords {
         self.read_count
     }
 
+    /// Returns the sequence number of the producer's oldest record in the input's topic, or else its next one.
+    pub(super) fn oldest_sequence(&self, producer_info: &ProducerInfo) -> u64 {
+        self.oldest_sequence.unwrap_or(producer_info.next.0)
+    }
+
     /// Returns the number of the producer's records that have been trimmed.
     pub(super) fn trimmed_count(&self, producer_info: &ProducerInfo) -> u64 {
-        let oldest = self.oldest_sequence.unwrap_or(producer_info.next.0);
+        let oldest = self.oldest_sequence(producer_info);
         let aborted =
             producer_info.aborted.iter().map(|(first, end)| end.0.min(oldest).saturating_sub(first.0));
         oldest.saturating_sub(aborted.sum::<u64>() + self.older_retained_count)

@@ -51,8 +51,8 @@ use sequor_cli_common::{
     },
 };
 use sequor_client::{
-    AckFuture, AppendError, BatchMismatch, Client, LostRecordRange, ProducerBuilder, ResumeVerifier,
-    TailError,
+    AckFuture, AppendError, BatchMismatch, Client, LostRecordRange, ProducerBuilder, RemovalId,
+    ResumeVerifier, TailError,
     protocol::{
         self, BatchMetadata, CompressionCodec, ProducerInfo,
         batch::{BatchBuilder, BatchPushError, Record},
@@ -75,7 +75,9 @@ use crate::records::{
     changed_input_check::{differs_only_in_line_end, eq_ignoring_newline, first_mismatch_index},
     framing::{RecordFraming, is_partial_line},
     input_reader::{InputReader, MalformedInputPolicy, PartialLinePolicy, SkippedRecords, is_pipe},
-    producer_history::{ProducerRecordReader, removed_record_count, to_original_record},
+    producer_history::{
+        ProducerRecordReader, count_retained_before, removed_record_count, to_original_record,
+    },
     topic::parse_stored_topic_name,
 };
 
@@ -552,15 +554,33 @@ async fn check_input_and_open_producer<R: AsyncBufRead + Unpin>(
     }
 
     if let Some(mut written_records) = checker.written_records {
-        // The producer's first records may also be absent because they are in another topic.
+        let state = producer.initial_state();
+        let mut trimmed = written_records.trimmed_count(state);
+        if trimmed > 0 && args.topic.is_some() {
+            // The producer's first records may also be absent because they are in another topic.
+            trimmed = trimmed.saturating_sub(
+                count_retained_before(client, state, written_records.oldest_sequence(state)).await?,
+            );
+        }
         let trimmed_max = removed_record_count(client, args.topic.as_deref()).await?;
-        match written_records.trimmed_count(producer.initial_state()).min(trimmed_max) {
+        match trimmed {
             0 => written_records.verify_input_overlaps_log(input_records, name).await?,
+            // Without any removal, the absent records were aborted.
+            _ if client.bounds(args.topic.as_deref()).await?.last_removal == RemovalId::NONE => {
+                written_records.verify_input_overlaps_log(input_records, name).await?;
+            }
             _ if !lists_all_uncommitted(producer.initial_state()) => {
                 return Err(CliExitCode::Precondition.with_message(format!(
                     "the first records of producer {name:?} are not in the log, and the brokers cannot tell which of \
                      them were trimmed and which were aborted. Nothing was written. {}",
 trimmed_input_hint(record_noun)
+                )));
+            }
+            _ if trimmed > trimmed_max => {
+                return Err(CliExitCode::Precondition.with_message(format!(
+                    "nothing was written: the first records of producer {name:?} were in a deleted topic, or in \
+                     another one, and cannot be read. {}",
+                    trimmed_input_hint(record_noun)
                 )));
             }
             trimmed => written_records.skip_trimmed_input_records(input_records, trimmed, name).await?,
