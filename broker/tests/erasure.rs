@@ -1,6 +1,6 @@
 //! The bytes of removed records leave the disks, also if the log gets no further writes.
 
-use sequor_broker::core::{Subscription, WindowLimits};
+use sequor_broker::core::{BrokerCore, Subscription, WindowLimits};
 use sequor_client::{
     Record,
     protocol::{
@@ -158,7 +158,7 @@ fn cluster_with_one_extent(is_relocated: bool) -> QuietCluster {
     let mut quiet = QuietCluster::start(if is_relocated { 1 } else { 25 });
     quiet.change_topic("audit", TopicChange::Create(TopicRetention::FOREVER));
     for _ in 0..12 {
-        quiet.cluster.cores.iter_mut().for_each(|core| core.roll_segment());
+        quiet.cluster.cores.iter_mut().for_each(BrokerCore::roll_segment);
         quiet.advance_ms(HOUR_MS);
         quiet.append("audit", &["value"]);
     }

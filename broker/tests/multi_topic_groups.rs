@@ -3,14 +3,15 @@
 use std::num::NonZeroU32;
 
 use sequor_client::{
-    CallError, Client, Consumer, ConsumerError, Offset, Record, Rejection, TopicRetention, UnprocessedPolicy,
+    CallError, Client, Consumer, ConsumerBuilder, ConsumerError, Offset, Record, Rejection, TopicRetention,
+    UnprocessedPolicy,
 };
 use sequor_sim::simulate;
 
 use crate::record_helpers::{open_producer, trim_as_retention};
 
 /// Runs a test twice: with its records in the brokers' window, and with those up to its last removal before it.
-fn in_and_before_window(test: impl AsyncFn(&Client, Remover<'_>)) {
+fn in_and_before_window(test: impl AsyncFn(&Client, Remover<'_>) + Copy) {
     for moves_window in [false, true] {
         simulate(1, 1, async |cluster| {
             let client = cluster.client().await.unwrap();
@@ -65,7 +66,7 @@ async fn lag(client: &Client) -> u64 {
 fn group_skips_earlier_removals_across_restarts_and_fails_for_a_later_one() {
     for selector in [None, Some("a/*")] {
         in_and_before_window(async |client, remover| {
-            let join = || selector.into_iter().fold(client.consumer("g"), |it, name| it.topic(name)).join();
+            let join = || selector.into_iter().fold(client.consumer("g"), ConsumerBuilder::topic).join();
             append(client, &["a/kept", "a/early", "a/late", "a/kept"]).await;
             remover.empty("a/early").await;
             for _start in 0..2 {

@@ -180,7 +180,7 @@ groups:
         for: 1m
         labels: { severity: critical }
         annotations:
-          summary: The log is trimmed past the committed offset of the consumer group {{ $labels.group }}.
+          summary: Records are removed after the committed offset of the consumer group {{ $labels.group }}.
           description: "`sequor check` shows how many records the group lost, and how to resume it."
 
       - alert: SequorCommitsLost

@@ -147,7 +147,7 @@ tests:
         exp_alerts:
           - exp_labels: { severity: critical, job: sequor, group: mails }
             exp_annotations:
-              summary: The log is trimmed past the committed offset of the consumer group mails.
+              summary: Records are removed after the committed offset of the consumer group mails.
               description: "`sequor check` shows how many records the group lost, and how to resume it."
 
   - name: a certificate expires, and another one does not

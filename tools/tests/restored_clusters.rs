@@ -76,8 +76,8 @@ fn ids_are_paused_until_an_operator_skips_the_unknown_ones() {
     expect(
         &cluster,
         &format!("ids confirm invoice {}", reserved.split(' ').next_back().unwrap()),
-        3,
-        "expired",
+        1,
+        "unknown whether it was confirmed",
     );
     expect(&cluster, "check", 1, "paused after a restore");
     expect(&cluster, "recovery finish", 3, "still paused");

@@ -126,7 +126,7 @@ fn describe_top_and_check_report_a_trimmed_topic() {
     let top = run_ok(&cluster, "top", "");
     assert!(top.lines().any(|line| line.split_whitespace().take(3).eq(["orders", "1", "5"])), "{top}");
     let (_, findings, _) = run(&cluster, "check", "");
-    assert!(findings.contains("the topic orders was trimmed before"), "{findings}");
+    assert!(findings.contains("the topic orders removed them before"), "{findings}");
 
     let described = run_ok(&cluster, "topic describe orders", "");
     assert!(described.contains("in new backups for up to about 3"), "{described}");

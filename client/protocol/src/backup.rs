@@ -35,7 +35,7 @@ use crate::{
 };
 
 const MAGIC: u32 = u32::from_le_bytes(*b"sqBK");
-const FORMAT: u16 = 2;
+const FORMAT: u16 = 3;
 /// The first release that reads [`FORMAT`].
 const FORMAT_RELEASE: &str = "0.1.0";
 const HEADER_BYTES: usize = 8;
@@ -97,7 +97,7 @@ pub enum BackupFileError {
     /// The file has a format version that this build does not support.
     #[error(
         "the backup has format {found}, but this version reads format {FORMAT}: use {}",
-        .release.as_ref().map_or("the build that wrote it".into(), |release| format!("sequor {release} or later"))
+        .release.as_ref().map_or("a build before sequor 0.1.0".into(), |release| format!("sequor {release} or later"))
     )]
     UnknownFormat {
         /// The format version of the file.
@@ -226,7 +226,7 @@ impl<R: Read> BackupFileReader<R> {
         parts.read_exact(&mut release)?;
         let found = u16::from_le_bytes([header[4], header[5]]);
         if found != FORMAT {
-            let release = (!release.is_empty()).then(|| release.escape_ascii().to_string());
+            let release = (found > FORMAT).then(|| release.escape_ascii().to_string());
             return Err(BackupFileError::UnknownFormat { found, release });
         }
 
@@ -386,8 +386,8 @@ mod tests {
     #[test]
     fn golden_bytes() {
         let file = sample_file();
-        assert_eq!(&file[..13], b"sqBK\x02\x00\x05\x000.1.0");
-        assert_eq!((file.len(), crc32fast::hash(&file)), (153, 0xbc54_3bd5));
+        assert_eq!(&file[..13], b"sqBK\x03\x00\x05\x000.1.0");
+        assert_eq!((file.len(), crc32fast::hash(&file)), (154, 0xe835_6bfa));
     }
 
     #[test]
@@ -411,7 +411,7 @@ mod tests {
         let error = read(b"sqBK\x09\x00\x05\x002.3.0 and anything").unwrap_err();
         assert!(error.to_string().ends_with("use sequor 2.3.0 or later"), "{error}");
         let error = read(b"sqBK\x01\x00\x00\x00").unwrap_err();
-        assert!(error.to_string().ends_with("use the build that wrote it"), "{error}");
+        assert!(error.to_string().ends_with("use a build before sequor 0.1.0"), "{error}");
     }
 
     #[test]

@@ -7,7 +7,7 @@ use crate::protocol::{
     backup::{BackupFilePart, BackupFileReader, BackupMetadata, encode_backup_file},
 };
 
-const HEADER_BYTES: usize = 8;
+const HEADER_BYTES: usize = 13;
 const PART_HEADER_BYTES: usize = 12;
 
 /// Reads the input as a backup file, first unchanged and then with valid lengths and checksums.
@@ -48,7 +48,7 @@ fn fix_lengths_and_checksums(file: &mut [u8]) {
     }
 
     let (header, mut rest) = file.split_at_mut(HEADER_BYTES);
-    header.copy_from_slice(b"sqBK\x01\0\0\0");
+    header.copy_from_slice(b"sqBK\x03\0\x05\x000.1.0");
     let mut crc = crc32fast::hash(header);
     while rest.len() >= PART_HEADER_BYTES {
         let claimed = u32::from_le_bytes([rest[4], rest[5], rest[6], rest[7]]) as usize;

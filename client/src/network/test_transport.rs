@@ -76,6 +76,7 @@ pub type InboundMessageSender = mpsc::UnboundedSender<InboundMessage>;
 
 /// A message that a test transport delivers to the client.
 #[derive(Debug)]
+#[allow(clippy::large_enum_variant, reason = "almost every message is a response")]
 pub enum InboundMessage {
     /// The broker accepted the connection.
     Hello(Box<ServerHello>),

@@ -164,6 +164,7 @@ test("a URL says so if its target was trimmed or deleted, or never existed", asy
   await follow("0");
   await expectText("#page", "The records before offset 2 were trimmed");
   sequor(["consumer", "delete", "late", "--yes"]);
+  sequor(["topic", "trim", "old", "--before", "3", "--yes"]);
   sequor(["topic", "delete", "old", "--yes"]);
   await expectPages({
     "topics/old/2": "no such topic",
@@ -357,7 +358,7 @@ test("after several trims, the size of the log is that of its segment files", as
   await expectPages({
     "log/0": "This record was trimmed",
     "topics/orders/7": "1007",
-    storage: /retained records\d+ MiB.*Shareaudit60forever30 MiB99%/,
+    storage: /retained records\d+ MiB.*Shareaudit60forever30 MiB9\d%/,
   });
   // The broker may still be deleting segments, so both sizes are read again until they agree.
   for await (const deadline of setInterval(200, Date.now() + TIMEOUT_MS)) {

@@ -41,7 +41,7 @@ pub(super) struct DeadLettersArgs {
     /// Deliver the records to the group again.
     #[arg(long)]
     retry: bool,
-    /// Discard the dead letters. The original records stay in the log until it is trimmed.
+    /// Discard the dead letters. The original records stay until their retention ends.
     #[arg(long, requires = "offsets", conflicts_with = "retry")]
     drop: bool,
     /// Output format: a table, or one JSON object per line that includes the record.

@@ -277,7 +277,7 @@ mod tests {
         let own = |age_ms, bytes| Ok(TopicRetention::Own { age_ms, bytes });
         assert_eq!(parse_retention("7d"), own(Some(604_800_000), None));
         assert_eq!(parse_retention("2MiB,1m"), own(Some(60_000), Some(2 << 20)));
-        for text in ["inherit", "forever", "7days, 2.00 MiB", "10.0 GB"] {
+        for text in ["inherit", "forever", "90days", "7days, 2.00 MiB", "10.0 GB"] {
             assert_eq!(format_retention(parse_retention(text).unwrap()), text);
         }
         for ambiguous in ["", "log", "100", "0s", "10M", "1d,2d", "-1", "forever,1d", "1XB"] {

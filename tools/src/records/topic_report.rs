@@ -144,7 +144,7 @@ pub(super) async fn describe_topic(
             serde_json::to_string(&json).expect("a description has only string keys") + "\n"
         }
         OutputFormat::Table => {
-            let compaction = (topic.retention() == TopicRetention::FOREVER).then(|| {
+            let compaction = (topic.effective_retention() == TopicRetention::FOREVER).then(|| {
                 (
                     "compaction",
                     "none: every record is kept, also with Kafka's cleanup.policy=compact".to_owned(),

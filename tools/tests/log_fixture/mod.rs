@@ -154,7 +154,10 @@ impl LogBuilder {
                 BatchLocation { index: self.log.last_index() + 1, at, bytes: effect.encoded_bytes() as u32 };
             at += location.bytes;
             if let EntryEffect::Append(written) = effect {
-                written.leader_assignment.previous = self.last_batch.replace(location);
+                let position = &mut written.leader_assignment;
+                position.previous = self.last_batch.replace(location);
+                position.topic.previous = position.previous;
+                position.topic.offset = position.offset;
             }
         }
 

@@ -43,7 +43,6 @@ const HUNG_DISK_US: (u64, u64) = (50_000, 2_000_000);
 pub(crate) struct MachineConfig {
     pub(crate) segment_bytes: u64,
     pub(crate) block_bytes_max: usize,
-    pub(crate) block_alignment: u32,
     pub(crate) tick_us: u64,
     pub(crate) timing: RaftTiming,
     pub(crate) window: WindowLimits,
@@ -57,7 +56,6 @@ impl MachineConfig {
     pub(crate) const SMALL: Self = Self {
         segment_bytes: 48 << 10,
         block_bytes_max: 16 << 10,
-        block_alignment: 4096,
         tick_us: 10_000,
         timing: RaftTiming { heartbeat_ticks: 3, election_ticks: 15 },
         window: WindowLimits::DEFAULT,
@@ -71,7 +69,6 @@ impl MachineConfig {
         sequor_wal::LogSettings {
             segment_bytes: self.segment_bytes,
             block_bytes_max: self.block_bytes_max,
-            alignment: self.block_alignment,
             ..sequor_wal::LogSettings::default()
         }
     }

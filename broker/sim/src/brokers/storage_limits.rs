@@ -11,9 +11,6 @@ use crate::{
 
 /// The size limits of a window. Brokers measure its age in steps of ten minutes, which is longer than a run.
 const WINDOW_BYTES: [Option<u64>; 4] = [None, Some(0), Some(64 << 10), Some(256 << 10)];
-/// The alignment in runs with small windows, in bytes. A slice of a relocation has only a few KiB here. With the usual
-/// alignment, its padding would be enough garbage for the next relocation, without end.
-const SMALL_BLOCK_ALIGNMENT: u32 = 512;
 /// The typical size of the volumes in a run of [`FaultProfile::Space`]. Each one is up to a quarter larger.
 const VOLUME_BYTES: (u64, u64) = (208 << 10, 368 << 10);
 
@@ -49,7 +46,6 @@ pub(crate) fn random_machine_configs(
     let config = |_| MachineConfig {
         window: WindowLimits { bytes: *pick(random, &WINDOW_BYTES), ..WindowLimits::DEFAULT },
         volume_bytes: volume_bytes.map(|bytes| random_in_range(random, (bytes, bytes + bytes / 4))),
-        block_alignment: SMALL_BLOCK_ALIGNMENT,
         ..shared
     };
     (0..count).map(config).collect()

@@ -217,12 +217,12 @@ impl TopicChecker {
             (Some(_), Some(Rejection::OffsetOutOfRange { first, end, .. }))
                 if !(*first..=*end).contains(&reader.next_offset) =>
             {
-                reader.next_offset = *first
+                reader.next_offset = *first;
             }
             (Some(_), Some(Rejection::Topic { reason: TopicError::Deleted | TopicError::NotFound, .. }))
                 if self.is_topic_deleted(reader) != Some(false) =>
             {
-                reader.next_offset = Offset(0)
+                reader.next_offset = Offset(0);
             }
             (
                 None,

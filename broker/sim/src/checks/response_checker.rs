@@ -456,7 +456,7 @@ mod tests {
             let EvaluationResult::Write(effect) = state.evaluate(&operation) else {
                 panic!("the operation is valid")
             };
-            let envelope = EntryDataHeader { feature_level: 1, log_time_ms: 1, wall_ms: 1 };
+            let envelope = EntryDataHeader { feature_level: 1, log_time_ms: 1, wall_ms: 0 };
             (
                 entry_effects::encode_entry_data(envelope, std::slice::from_ref(&effect)),
                 state.apply_unchecked(&effect),

@@ -114,7 +114,7 @@ impl HistoryScan {
             match location {
                 ChangeLocation::Original(index) => self.next_scan_index = index + 1,
                 ChangeLocation::Copy { end_revision, .. } => {
-                    self.advance_to(end_revision.max(self.next_revision))
+                    self.advance_to(end_revision.max(self.next_revision));
                 }
             }
         }

@@ -151,8 +151,8 @@ impl StatePins {
         self.holder_pins.iter().map(|pin| pin.first_index).fold(self.applied_index + 1, Index::min)
     }
 
-    /// Returns who keeps entries before the window, and the first entry of each. Omits a holder with a small share of the live
-    /// bytes, because releasing it would free nothing, and it is relocated together with the others.
+    /// Returns who keeps entries before the window, and the first entry of each. Omits a holder with a small share
+    /// of the live bytes, because releasing it would free nothing, and it is relocated together with the others.
     pub(super) fn largest_pin_holders(&self) -> impl Iterator<Item = (LogPinHolder, Index)> {
         let total_bytes: u64 = self.holder_pins.iter().map(|pin| pin.live_bytes).sum();
         let is_major = move |pin: &&HolderPin| {

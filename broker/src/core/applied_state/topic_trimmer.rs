@@ -1,5 +1,5 @@
 //! Decides where the leader trims topics (`sequor_state::ops::TrimTopic`): at their limits, and at the target of a trim
-//! of the records without a topic. It also splits the extents that are partly trimmed, or too large for a lowered limit.
+//! of the records without a topic. It also splits extents that are partly trimmed, or too large for a lowered limit.
 
 use sequor_protocol::{Offset, UNNAMED_TOPIC};
 use sequor_state::{
@@ -42,6 +42,11 @@ impl TopicTrimmer {
         }
 
         let is_trimming = head.trim_progress() < head.trim_target();
+        if !is_trimming && head.topics().next_retention_expiry_ms().is_none_or(|due_ms| due_ms > log_time_ms)
+        {
+            return Ok(Vec::new());
+        }
+
         let unnamed =
             head.topics().get(UNNAMED_TOPIC).filter(|_| is_trimming).map(|topic| (UNNAMED_TOPIC, topic));
         let others = head

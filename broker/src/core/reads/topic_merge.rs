@@ -98,7 +98,10 @@ impl TopicMerge {
     /// Takes a step towards the first record at or after the log offset `from`, which must never decrease.
     pub(super) fn step(&mut self, applied: AppliedView<'_>, from: Offset) -> ChainRead<MergeStep> {
         let state = applied.machine();
-        inject_bug!(ReaderSkipsToWindow if self.filter.topic_prefix.is_none(), return Ok(Ok(MergeStep::Finished(self.end_offset))));
+        inject_bug!(
+            ReaderSkipsToWindow if self.filter.topic_prefix.is_none(),
+            return Ok(Ok(MergeStep::Finished(self.end_offset)))
+        );
         inject_bug!(PrefixSkipsRemoved, self.last_checked_removal = RemovalId::ALL);
         if self.last_checked_removal < state.topics().removals().upper_bound().id {
             return self.check_removals(applied, from);

@@ -1,7 +1,7 @@
 //! How scarce the space of a broker's volume is, long before the disk is full (`disk_full.rs`).
 //!
-//! The *capacity* is the size of the log plus the free space. The *headroom* is the last part of it, which appends leave
-//! to relocations and to small writes.
+//! The *capacity* is the size of the log plus the free space. The *headroom* is the last part of it, which appends
+//! leave to relocations and to small writes.
 //!
 //! ```text
 //!   0                                       3/4                        capacity - headroom

@@ -361,7 +361,7 @@ impl MetricsBuilder {
         });
         add_gauge(
             "sequor_group_trimmed",
-            "Whether the log is trimmed past the group's committed offset.",
+            "Whether records are removed after the group's committed offset.",
             |lag| lag.may_have_missed_records().into(),
         );
     }

@@ -136,7 +136,7 @@ impl WriteOp for ChangeTopic {
             }
             TopicChange::Trim(_, before) => state.topics.update(&self.name, |topic| topic.trim(before)),
             TopicChange::Delete(_) => {
-                names.iter().for_each(|name| state.topics.remove(name, state.entry_index))
+                names.iter().for_each(|name| state.topics.remove(name, state.entry_index));
             }
         }
         for name in self.change.subtopic_names(&self.name) {

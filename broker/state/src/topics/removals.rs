@@ -142,7 +142,13 @@ impl RemovalTable {
     }
 
     pub(super) fn state_hash(&self) -> StateHash {
-        StateHash::of_value(&(self.all, self.evicted, self.hash.0))
+        StateHash::of_numbers([
+            self.all.id.0,
+            self.all.end.0,
+            self.evicted.id.0,
+            self.evicted.end.0,
+            self.hash.0,
+        ])
     }
 
     pub(super) fn to_checkpoint(&self) -> EncodedRemovals {

@@ -124,7 +124,7 @@ impl Topic {
         self.last_removed_record_index
     }
 
-    /// Returns the log offset after the last removed record, or 0. It is an upper bound while an extent is partly trimmed.
+    /// Returns the log offset after the last removed record, or 0. A partly trimmed extent gives an upper bound.
     pub(super) fn removed_end_log_offset(&self) -> Offset {
         self.removed_end_log_offset
     }

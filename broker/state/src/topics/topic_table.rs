@@ -312,7 +312,8 @@ impl TopicTable {
         StateHash::of_numbers([
             self.newest_id.0,
             self.topics_hash.0,
-            StateHash::of_value(&(self.rules_hash.0, self.unresolved_from.as_deref())).0,
+            self.rules_hash.0,
+            self.unresolved_from.as_ref().map_or(0, |name| StateHash::of_bytes(name.as_bytes()).0),
             self.removals.state_hash().0,
             self.last_removed_record_index,
         ])

@@ -75,7 +75,7 @@ impl TopicSummary {
     }
 
     /// Returns the retention that applies, which all partitions share.
-    pub fn retention(&self) -> TopicRetention {
+    pub fn effective_retention(&self) -> TopicRetention {
         self.partitions[0].effective_retention
     }
 
@@ -107,10 +107,10 @@ impl TopicSummary {
             end_offset: only.map(|it| it.end.0),
             records: self.record_count(),
             bytes: self.bytes(),
-            retention: format_retention(self.retention()),
+            retention: format_retention(self.effective_retention()),
             retention_source: self.retention_source(),
-            retention_ms: self.retention().age_limit_ms(),
-            retention_bytes: self.retention().size_limit_bytes(),
+            retention_ms: self.effective_retention().age_limit_ms(),
+            retention_bytes: self.effective_retention().size_limit_bytes(),
             last_write_ms: self.partitions.iter().filter_map(|it| it.last_write_ms).max(),
         }
     }
@@ -123,8 +123,12 @@ pub fn format_rule_prefix(prefix: &str) -> String {
 
 /// Formats a retention as the flag `--retention` accepts it.
 pub fn format_retention(retention: TopicRetention) -> String {
-    let age =
-        retention.age_limit_ms().map(|ms| humantime::format_duration(Duration::from_millis(ms)).to_string());
+    const DAY_MS: u64 = 86_400_000;
+    // A month of `humantime` is no whole number of days.
+    let age = retention.age_limit_ms().map(|ms| match ms / DAY_MS {
+        days @ 2.. if ms.is_multiple_of(DAY_MS) => format!("{days}days"),
+        _ => humantime::format_duration(Duration::from_millis(ms)).to_string(),
+    });
 
     // Print a size in the kind of unit in which it was given.
     let size = |bytes: u64| {

@@ -89,7 +89,7 @@ fn tokens_may_change_session(tokens: &[Token], dialect: Dialect) -> bool {
             name if postgres::SESSION_LOCK_FUNCTIONS.contains(&name) => return true,
             "SET" | "RESET" if command.is_empty() && !is_local(word(at + 1)) => return true,
             "SET" | "UPDATE" | "INSERT" | "CREATE" | "ALTER" | "SIGNAL" if command.is_empty() => {
-                command = word(at)
+                command = word(at);
             }
             "BEGIN" | "THEN" | "ELSE" | "LOOP" | "DO" | "ROW" if command != "SET" => command = "",
             _ if *token == Token::Symbol(b';') => command = "",

@@ -157,7 +157,7 @@ fn describe_space(space: SpaceStatus) -> String {
         _ if room_bytes(space) == 0 => String::new(),
         None => ", and its data is not growing".to_owned(),
         Some(Ok(ms @ ..YEAR_MS)) => format!(
-            ", and the rest lasts about {} at the recent growth of {} per hour",
+            ", and the rest lasts about {} if the recent growth of {} per hour continues",
             format_coarse_ms(ms),
             format_bytes(space.growth_bytes_per_hour)
         ),

@@ -42,7 +42,7 @@ fn check_group(group_name: &str, all: &[GroupStatus], wait: Duration) -> Vec<Fin
         let topic = all[0].lag.group.filter.topic.as_deref();
         let source =
             topic.map_or_else(|| "the log".to_owned(), |topic| format!("the topic {}", sanitize(topic)));
-        let message = format!("has lost {missed}: {source} was trimmed before the group processed them");
+        let message = format!("has lost {missed}: {source} removed them before the group processed them");
         let advice = format!("`sequor consumer seek {quoted} --skip-trimmed` continues without them");
         report(Severity::Critical, message, advice);
     }
