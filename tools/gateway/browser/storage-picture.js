@@ -11,6 +11,6 @@ for (const [topic, retention, count] of [["audit", "forever", 90_000], ["clicks"
 fillAndTrim();
 
 const page = await open(`${PAGE}#/storage`, { viewport: { width: 1200, height: 600 }, deviceScaleFactor: 2 });
-for (const text of ["retained records", "clicks"]) await page.getByText(text).waitFor();
+for (const text of ["retained records", "clicks"]) await page.locator(".page:visible").getByText(text).waitFor();
 await page.screenshot({ path: `${PICTURES}/storage.png`, fullPage: true });
 await browser.close();
