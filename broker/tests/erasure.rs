@@ -218,3 +218,13 @@ fn lowered_size_limit_applies_to_earlier_records_in_steps_of_one_batch() {
         }
     }
 }
+
+#[test]
+fn lowered_size_limit_splits_relocated_batches_that_have_the_same_time() {
+    let mut quiet = QuietCluster::start(1);
+    (0..12).for_each(|_| quiet.append("audit", &["value"]));
+    quiet.trim_topic("audit", 1);
+    quiet.wait_for_erasure("audit");
+    quiet.set_retention("audit", None, Some(1));
+    assert_eq!(quiet.readable_offsets("audit"), [11]);
+}

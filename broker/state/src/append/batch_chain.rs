@@ -25,8 +25,14 @@ impl BatchChain {
         Self { last_location, total_bytes, location_count: count.min(BATCHES_MAX.into()) as u16 }
     }
 
-    pub(crate) fn has_several_locations(self) -> bool {
+    pub(crate) fn has_several_batches(self) -> bool {
         self.location_count > 1
+    }
+
+    /// Returns the chain of a copy of all batches. One read finds them, but several count as two, so that a lowered
+    /// size limit still splits them.
+    pub(crate) fn copied_to(self, location: BatchLocation) -> Self {
+        Self { location_count: self.location_count.min(2), ..Self::new(location) }
     }
 
     /// Returns a chain with the same batches, which are read from another location: a copy or a placement.

@@ -9,7 +9,7 @@ use sequor_wal::Index;
 use serde::{Deserialize, Serialize};
 
 use super::{extent::Extent, retention_rules::RetentionRules};
-use crate::{append::batch_chain::BatchChain, cpu_cost, staging::table::Run, state_hash::StateHash};
+use crate::{cpu_cost, staging::table::Run, state_hash::StateHash};
 
 /// Retention removes whole extents. An extent therefore covers at most the topic's age or size limit divided by this.
 /// The leader splits an extent that was written under a higher limit ([`SplitExtent`](crate::ops::SplitExtent)).
@@ -228,11 +228,8 @@ impl Topic {
 
     /// Returns whether the oldest extent has several batches, and keeps the topic over a step above its size limit.
     fn needs_split_by_size(&self, oldest: &Extent) -> bool {
-        // Relocated batches share one location.
-        let has_several_batches =
-            oldest.chain.has_several_locations() || oldest.first_log_time_ms < oldest.last_log_time_ms;
         let is_exceeded = |limit: u64| self.stored_bytes.saturating_sub(limit) > limit / EXTENTS_PER_LIMIT;
-        has_several_batches && self.retention.size_limit_bytes().is_some_and(is_exceeded)
+        oldest.chain.has_several_batches() && self.retention.size_limit_bytes().is_some_and(is_exceeded)
     }
 
     /// Returns whether `parts` are valid, and have exactly the readable records of one extent.
@@ -379,7 +376,11 @@ impl Topic {
     ) {
         let Some(&original) = self.extents_from(offset).next() else { return };
         self.remove_extent(original.end_topic_offset);
-        let copy = Extent { chain: BatchChain::new(location), first_entry_index: location.index, ..original };
+        let copy = Extent {
+            chain: original.chain.copied_to(location),
+            first_entry_index: location.index,
+            ..original
+        };
         let is_linked = self.extent_before(copy.first_topic_offset).map(Extent::last_batch_location) == link;
         let previous = is_linked.then(|| self.remove_extent(copy.first_topic_offset)).flatten();
         self.insert_or_merge(previous, copy, chain_bytes_max);
