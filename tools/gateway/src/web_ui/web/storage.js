@@ -26,8 +26,8 @@ function diskCard({ id, disk }) {
     "",
     title(is_reclaiming && badge("", "reclaiming"), warning && badge("bad", warning)),
     facts({ Log: formatBytes(log_bytes), Checkpoint: formatBytes(checkpoint_bytes), Free: formatBytes(space?.free) }),
-    space && diskBar(space, log_bytes),
     retained && retainedFacts(retained),
+    space && diskBar(space, log_bytes),
     checkpoint_error && alert("bad", `The last checkpoint failed: ${checkpoint_error}`),
   );
 }
