@@ -90,7 +90,9 @@ fn brokers_behind_nat_are_verified_after_each_restart() {
     }
     cluster.run_ok(&["kv", "put", "key", "value"]);
     cluster.wait_until_converged();
-    assert!((0..3).all(|broker| !cluster.log(broker).contains("rejected a peer")));
+    for log in (0..3).map(|broker| cluster.log(broker)) {
+        assert!(!log.contains("rejected a peer"), "{log}");
+    }
 }
 
 #[test]

@@ -758,7 +758,7 @@ mod tests {
                 "WARNING the log of broker 2 cannot grow: its disk is full".to_owned(),
                 expires(2),
                 "WARNING broker 3 is low on disk space: it retains 660.00 MiB of at most 750.00 MiB, and the rest \
-                 lasts about 9 h at the recent growth of 10.00 MiB per hour".to_owned(),
+                 lasts about 9 h if the recent growth of 10.00 MiB per hour continues".to_owned(),
             ]
         );
     }
