@@ -90,8 +90,9 @@ fn brokers_behind_nat_are_verified_after_each_restart() {
     }
     cluster.run_ok(&["kv", "put", "key", "value"]);
     cluster.wait_until_converged();
+    // Only a failed verification has this colon. A peer may also abandon a slow handshake.
     for log in (0..3).map(|broker| cluster.log(broker)) {
-        assert!(!log.contains("rejected a peer"), "{log}");
+        assert!(!log.contains("rejected a peer:"), "{log}");
     }
 }
 
