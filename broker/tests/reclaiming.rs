@@ -5,7 +5,7 @@ use sequor_client::{
     Record, Transaction,
     protocol::{
         Epoch, GetEndRequest, Offset, OffsetSpec, Op, ProducerId, RecordFilter, Rejection, RemovalId,
-        Response, RetainRequest, Sequence, TopicError, TopicRetention,
+        Response, RetainRequest, Sequence, TopicError, TopicRetention, limits::COUNTED_TOPICS_MAX,
     },
 };
 
@@ -155,6 +155,19 @@ fn resumed_reader_fails_only_for_a_later_removal_of_records_that_it_has_not_read
         assert_eq!(workload.read(4, filter), Ok(vec![4, 5]));
         assert_eq!(workload.read(1, RecordFilter::topic("a*")), Ok(vec![2, 4]));
     }
+}
+
+#[test]
+fn reader_of_a_producer_fails_only_for_removals_in_the_topics_of_that_producer() {
+    let mut workload = Workload::start(SMALL_WINDOW, None);
+    let quiet = workload.cluster.open_producer("quiet");
+    workload.cluster.call(append_to("kept", quiet, 0, 1));
+    (0..COUNTED_TOPICS_MAX).for_each(|number| workload.append(&format!("counted/{number}"), 1).unwrap());
+    workload.write_noise_until_reclaimed();
+
+    let of_producer = |name: &str| RecordFilter { producer: Some(name.into()), ..RecordFilter::default() };
+    assert_eq!(workload.read(0, of_producer("quiet")), Ok(vec![0]));
+    assert_eq!(workload.read(0, of_producer("p")), Err(TopicError::Trimmed.into_rejection("noise")));
 }
 
 #[test]

@@ -119,8 +119,8 @@ pub use self::protocol::{
     ProtocolFeature, QuotaKind, RangeQuery, RangeResult, ReadConsistency, RecordFilter, Rejection, RemovalId,
     RetentionPreview, RetentionRule, RetentionScope, Revision, SegmentResourceKind, Sequence,
     SequenceOutcome, StagedAction, Timeline, Token, TopicAccess, TopicErasure, TopicError, TopicId,
-    TopicInfo, TopicRetention, TransactionError, TransactionId, TransactionInfo, TransactionOwner,
-    TransactionResult, WatchQuery,
+    TopicInfo, TopicRecordCounts, TopicRetention, TransactionError, TransactionId, TransactionInfo,
+    TransactionOwner, TransactionResult, WatchQuery,
     batch::{BatchPushError, Header, Record, RecordRef},
 };
 #[cfg(feature = "driver")]

@@ -148,6 +148,7 @@ fn producer_info(instance: [u8; 16]) -> ProducerInfo {
         aborted: Vec::new(),
         aborted_count: 0,
         in_doubt: None,
+        record_counts: sequor_client::TopicRecordCounts::default(),
         retired: false,
         note: String::new(),
     }

@@ -66,15 +66,12 @@ fn missing_does_not_repeat_removed_lines_after_an_older_record_of_another_topic(
 }
 
 #[test]
-fn missing_refuses_to_repeat_the_lines_of_a_deleted_topic() {
+fn missing_does_not_repeat_the_lines_of_a_deleted_topic() {
     let cluster = Cluster::start_single();
     run(&cluster, "append --producer p --topic t", "1\n2\n");
     run(&cluster, "topic delete t --yes", "");
     run(&cluster, "append --producer p --topic t --continue", "3\n");
-    let missing = ["append", "--producer", "p", "--topic", "t", "--missing"];
-    let (code, _, stderr) = cluster.run_with_input(&missing, b"1\n2\n3\n4\n");
-    assert!(code == 3 && stderr.contains("in a deleted topic"), "{stderr}");
-    run(&cluster, "append --producer new --topic t", "4\n");
+    run(&cluster, "append --producer p --topic t --missing", "1\n2\n3\n4\n");
     assert_eq!(run(&cluster, "tail --topic t", ""), "3\n4\n");
 }
 
@@ -82,9 +79,23 @@ fn missing_refuses_to_repeat_the_lines_of_a_deleted_topic() {
 fn missing_does_not_take_the_records_of_another_topic_for_trimmed_lines() {
     let cluster = Cluster::start_single();
     run(&cluster, "append --producer p --topic other", "x\n");
+    run(&cluster, "topic trim other --before 1", "");
     run(&cluster, "append --topic t", "old\n");
     run(&cluster, "topic trim t --before 1", "");
     run(&cluster, "append --producer p --topic t --continue", "2\n");
     run(&cluster, "append --producer p --topic t --missing", "1\n2\n");
     assert_eq!(run(&cluster, "tail --topic t", ""), "2\n1\n");
+}
+
+#[test]
+fn missing_refuses_a_topic_in_which_the_records_are_not_counted() {
+    let cluster = Cluster::start_single();
+    for topic in 0..=16 {
+        run(&cluster, &format!("append --producer p --topic t{topic} --continue"), "1\n");
+    }
+    let missing = ["append", "--producer", "p", "--topic", "t16", "--missing"];
+    let (code, _, stderr) = cluster.run_with_input(&missing, b"1\n2\n");
+    assert!(code == 3 && stderr.contains("append the rest with a new producer"), "{stderr}");
+    run(&cluster, "append --producer new --topic t16", "2\n");
+    assert_eq!(run(&cluster, "tail --topic t16", ""), "1\n2\n");
 }

@@ -253,5 +253,9 @@ async fn append_of_missing_lines_takes_no_staged_record_for_a_trimmed_one() {
     }
     client.call(TrimRequest { before: Offset(1), reclaim_now: false }).await.unwrap();
     let (code, _, error) = append_missing("q");
-    assert!(code == 3 && error.contains("which were aborted"), "{error}");
+    assert_eq!((code, client.end().await.unwrap().end), (0, Offset(2)), "{error}");
+
+    client.call(TrimRequest { before: Offset(2), reclaim_now: false }).await.unwrap();
+    let (code, _, error) = append_missing("q");
+    assert!(code == 3 && error.contains("were trimmed"), "{error}");
 }

@@ -77,6 +77,8 @@ pub const ABORTED_RANGES_MAX: usize = 65_536;
 pub const ABORT_SEQUENCES_MAX: u64 = (IN_FLIGHT_BATCHES_MAX * BATCH_RECORDS_MAX) as u64;
 /// Maximum number of aborted ranges in the response to a producer open or lookup.
 pub const REPORTED_ABORTS_MAX: usize = 256;
+/// Maximum number of topics in which the brokers count the records of a named producer. The feature level fixes it.
+pub const COUNTED_TOPICS_MAX: usize = 16;
 /// Minimum TTL of a session in milliseconds.
 pub const SESSION_TTL_MS_MIN: u64 = 500;
 /// Maximum TTL in milliseconds of the session of a lock or an anonymous producer. It is short because other clients may

@@ -132,7 +132,7 @@ impl ClusterAdmin<'_> {
             .map(|lag| (lag, before))
             .collect();
         let lagging = self.client.groups().unprocessed_per_group(cuts).await?;
-        let narrowed = self.client.groups().narrow_to_topic(&lagging, None, before).await;
+        let narrowed = self.client.groups().narrow_to_topic(&lagging, None, before, policy).await;
         let mut unprocessed = narrowed.unwrap_or(lagging);
         unprocessed.sort_by_key(|records| records.first_offset);
         let before = match policy {
@@ -200,7 +200,7 @@ impl Topics<'_> {
         let (mut unprocessed, others): (Vec<_>, Vec<_>) =
             lagging.into_iter().partition(|records| records.group.filter.topic.is_some());
         if before > topic.first {
-            let narrowed = groups.narrow_to_topic(&others, Some(name), before).await;
+            let narrowed = groups.narrow_to_topic(&others, Some(name), before, policy).await;
             unprocessed.extend(
                 narrowed
                     .unwrap_or_else(|| others.iter().map(|it| it.bounded_by(topic.first..before)).collect()),
@@ -226,6 +226,7 @@ impl Groups<'_> {
         lagging: &[UnprocessedRecords],
         topic: Option<&str>,
         end: Offset,
+        policy: UnprocessedPolicy,
     ) -> Option<Vec<UnprocessedRecords>> {
         let Some(oldest) = lagging.iter().min_by_key(|records| records.first_offset) else {
             return Some(Vec::new());
@@ -249,8 +250,9 @@ impl Groups<'_> {
         let mut tail = self.client.tail_filtered(from, filter).await.ok()?;
         let mut found = vec![(end, 0); lagging.len()];
         let started = Instant::now();
-        // One record is enough to block a trim, so the exact counts have a time limit.
-        while started.elapsed() < SCAN_TIMEOUT || found.iter().all(|(_, count)| *count == 0) {
+        // One record is enough to block a trim, so only the search for the first one has no time limit.
+        let can_block = policy != UnprocessedPolicy::Delete;
+        while started.elapsed() < SCAN_TIMEOUT || can_block && found.iter().all(|(_, count)| *count == 0) {
             let next = timeout(self.client.config().request_timeout, tail.next_batch_before(end));
             let Some(batch) = next.await.ok()?.ok()? else { break };
             if batch.batch.topic() != topic {

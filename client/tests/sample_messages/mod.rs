@@ -30,9 +30,9 @@ use sequor_client::{
         Revision, RevokeRequest, SegmentResourceKind, Sequence, SequenceOutcome, ServerHello, SessionPurpose,
         SetRetentionRuleRequest, StageRequest, StageTarget, StagedAction, StateHash, StoredBatch,
         SubscribeRequest, SubscriptionBatches, Timeline, Token, TopicChange, TopicErasure, TopicError,
-        TopicId, TopicInfo, TopicPosition, TopicRetention, TransactionError, TransactionId, TransactionInfo,
-        TransactionOwner, TransactionResult, TrimRequest, TrimResponse, TxnBranch, TxnRequest, WatchBatch,
-        WatchQuery, WatchResponse,
+        TopicId, TopicInfo, TopicPosition, TopicRecordCounts, TopicRetention, TransactionError,
+        TransactionId, TransactionInfo, TransactionOwner, TransactionResult, TrimRequest, TrimResponse,
+        TxnBranch, TxnRequest, WatchBatch, WatchQuery, WatchResponse,
         batch::{BatchBuilder, Record},
     },
 };
@@ -380,6 +380,8 @@ fn range_response() -> RangeResult {
 }
 
 fn producer() -> ProducerInfo {
+    let mut record_counts = TopicRecordCounts::default();
+    record_counts.add("orders", 500);
     ProducerInfo {
         name: "migrations/db7".into(),
         id: ProducerId(0x0102),
@@ -397,6 +399,7 @@ fn producer() -> ProducerInfo {
         aborted: vec![(Sequence(100), Sequence(110))],
         aborted_count: 10,
         in_doubt: Some((Sequence(512), Sequence(520))),
+        record_counts,
         retired: false,
         note: "ask somebody".into(),
     }

@@ -8,10 +8,7 @@ use std::{collections::VecDeque, time::Duration};
 use sequor_cli_common::{connection, exit_codes::CliError};
 use sequor_client::{
     Client, Tail, TailError, TailRecord,
-    core::SubscriptionFailure,
-    protocol::{
-        ListTopicsRequest, Offset, ProducerInfo, RecordFilter, Rejection, RemovalId, Sequence, batch::Record,
-    },
+    protocol::{Offset, ProducerInfo, RecordFilter, Sequence, TopicRecordCounts, batch::Record},
 };
 
 /// Reads a producer's records in order.
@@ -22,12 +19,12 @@ pub(crate) struct ProducerRecordReader<'a> {
     topic: Option<&'a str>,
     request_timeout: Duration,
     tail: Option<Tail>,
-    /// The [`removed_record_count`] before the tail was opened.
+    /// The number of removed records without a topic before the tail was opened.
     removed_count: u64,
     /// The end offset when it was last requested.
     end_offset: Offset,
-    /// The producer's records before this sequence number are before `end_offset`.
-    end_sequence: Sequence,
+    /// The producer's next sequence number at that time, and its counts, which also show a commit of staged records.
+    producer_progress: (Sequence, TopicRecordCounts),
     /// The remaining records of the last batch read.
     buffered_records: VecDeque<TailRecord>,
 }
@@ -42,7 +39,7 @@ impl<'a> ProducerRecordReader<'a> {
             tail: None,
             removed_count: 0,
             end_offset: Offset(0),
-            end_sequence: Sequence(0),
+            producer_progress: (Sequence(0), TopicRecordCounts::default()),
             buffered_records: VecDeque::new(),
         }
     }
@@ -70,15 +67,18 @@ impl<'a> ProducerRecordReader<'a> {
                         producer: Some(producer.name.clone()),
                         ..self.topic.map(RecordFilter::stored_topic).unwrap_or_default()
                     };
-                    self.removed_count = removed_record_count(self.client, self.topic).await?;
+                    if self.topic.is_none() {
+                        self.removed_count = self.client.topics().unnamed().await?.first.0;
+                    }
                     let bounds = self.client.bounds(self.topic).await?;
                     let open = self.client.tail_from_earliest(bounds.first..bounds.end, filter);
                     none.insert(connection::with_timeout(self.request_timeout, open).await??)
                 }
             };
-            if tail.position() >= self.end_offset && self.end_sequence < producer.next {
+            let progress = || (producer.next, producer.record_counts.clone());
+            if tail.position() >= self.end_offset && self.producer_progress != progress() {
                 self.end_offset = self.client.bounds(self.topic).await?.end;
-                self.end_sequence = producer.next;
+                self.producer_progress = progress();
             }
             if tail.position() >= self.end_offset {
                 return Ok(None);
@@ -91,7 +91,7 @@ impl<'a> ProducerRecordReader<'a> {
                 // The input has no topic, so the removals of named topics do not matter.
                 let filter =
                     tail.filter().clone().skipping_removals_up_to(self.client.end().await?.last_removal);
-                if removed_record_count(self.client, None).await? == self.removed_count {
+                if self.client.topics().unnamed().await?.first.0 == self.removed_count {
                     let position = tail.position();
                     *tail = self.client.tail_filtered(position, filter).await?;
                     continue;
@@ -103,47 +103,6 @@ impl<'a> ProducerRecordReader<'a> {
             if batch.batch.producer() == producer.id {
                 self.buffered_records.extend(batch.records());
             }
-        }
-    }
-}
-
-/// Returns how many records of a topic are removed, or how many of those without a topic.
-///
-/// # Errors
-/// Fails if the cluster does not respond.
-pub(crate) async fn removed_record_count(client: &Client, topic: Option<&str>) -> Result<u64, CliError> {
-    if topic.is_some() {
-        return Ok(client.bounds(topic).await?.first.0);
-    }
-    let page = client.call(ListTopicsRequest { from: String::new(), limit: 1 }).await?;
-    Ok(page.topics.first().map_or(0, |unnamed| unnamed.first.0))
-}
-
-/// Returns how many records of a producer before a sequence number any topic retains, or 0 if the client may not read
-/// the whole log.
-///
-/// # Errors
-/// Fails if the log cannot be read for another reason.
-pub(crate) async fn count_retained_before(
-    client: &Client,
-    producer: &ProducerInfo,
-    end_sequence: u64,
-) -> Result<u64, CliError> {
-    let log = client.end().await?;
-    let filter = RecordFilter { producer: Some(producer.name.clone()), ..RecordFilter::default() };
-    let mut tail = client.tail_filtered(log.first, filter.skipping_removals_up_to(RemovalId::ALL)).await?;
-    let mut count = 0;
-    loop {
-        match tail.next_batch_before(log.end).await {
-            Ok(Some(read)) if read.batch.producer() != producer.id => {}
-            Ok(Some(read)) if read.batch.end_sequence().0 <= end_sequence => {
-                count += read.end_offset().0 - read.first_offset.0;
-            }
-            Ok(_)
-            | Err(TailError::Failed(SubscriptionFailure::Rejected(Rejection::PermissionDenied { .. }))) => {
-                return Ok(count);
-            }
-            Err(error) => return Err(error.into()),
         }
     }
 }

@@ -10,7 +10,9 @@ use std::{
 };
 
 use sequor_injected_bugs::inject_bug;
-use sequor_protocol::{BatchLocation, Offset, RecordFilter, RemovalId, TopicId, UNNAMED_TOPIC};
+use sequor_protocol::{
+    BatchLocation, Offset, RecordFilter, RemovalId, TopicId, TopicRecordCounts, UNNAMED_TOPIC,
+};
 use sequor_state::{state_machine::StateMachine, topics::topic::Topic};
 use sequor_wal::Index;
 
@@ -63,6 +65,8 @@ struct Cursor {
 #[derive(Debug)]
 pub(super) struct TopicMerge {
     filter: RecordFilter,
+    /// For a reader of one producer, its topics when the merge started. Later ones have no record before `end_offset`.
+    producer_topics: Option<TopicRecordCounts>,
     /// The reader has missed no record of the removals up to this one, or skips them.
     last_checked_removal: RemovalId,
     end_offset: Offset,
@@ -86,6 +90,7 @@ impl TopicMerge {
         };
         (from < end_offset).then(|| Self {
             filter: filter.clone(),
+            producer_topics: filter.single_producer_name().map(|name| state.producers().record_counts(name)),
             last_checked_removal: filter.last_skipped_removal,
             end_offset,
             unvisited_from: Some(first_name.into()),
@@ -139,12 +144,18 @@ impl TopicMerge {
         self.locate_batches(applied, topic, bound)
     }
 
+    /// Returns whether a topic can have records for the reader.
+    fn selects_topic(&self, name: &str) -> bool {
+        self.filter.selects_topic(name)
+            && self.producer_topics.as_ref().is_none_or(|counts| counts.get(name) != Some(0))
+    }
+
     /// Adds the cursors of some topics, starting at the name `first`.
     fn visit_topics(&mut self, state: &StateMachine, first: &str, from: Offset) -> MergeStep {
         let mut visited = 0;
         for (name, topic) in state.topics().iter_from(first) {
-            let is_selected = self.filter.selects_topic(name);
-            if !is_selected && self.filter.topic_prefix.as_ref().is_some_and(|topics| **name > *topics.prefix)
+            if !self.filter.selects_topic(name)
+                && self.filter.topic_prefix.as_ref().is_some_and(|topics| **name > *topics.prefix)
             {
                 break;
             }
@@ -154,7 +165,9 @@ impl TopicMerge {
             }
 
             visited += 1;
-            if is_selected && let Some(extent) = topic.find_extent(|extent| extent.end_log_offset > from) {
+            if self.selects_topic(name)
+                && let Some(extent) = topic.find_extent(|extent| extent.end_log_offset > from)
+            {
                 let cursor = Cursor { topic_name: Arc::clone(name), next_batches: Vec::new() };
                 self.cursors.insert((extent.first_log_offset.max(from), topic.id()), cursor);
             }
@@ -207,7 +220,7 @@ impl TopicMerge {
         let topics = applied.machine().topics();
         let mut cost_bytes = 0;
         for (name, removal) in topics.removals().iter_after(self.last_checked_removal).take(TOPICS_PER_STEP) {
-            if removal.end > from && name.is_none_or(|name| self.filter.selects_topic(name)) {
+            if removal.end > from && name.is_none_or(|name| self.selects_topic(name)) {
                 let missed = MergeStep::Missed(name.unwrap_or(UNNAMED_TOPIC).to_owned());
                 let inexact =
                     name.and_then(|name| topics.get(name)).filter(|it| it.has_partly_trimmed_extent());

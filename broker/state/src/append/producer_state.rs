@@ -31,7 +31,7 @@ use imbl::OrdMap;
 use sequor_injected_bugs::inject_bug;
 use sequor_protocol::{
     self as wire, BatchLocation, BatchMetadata, Epoch, Instance, Offset, OffsetSpan, ProducerId, Rejection,
-    Sequence, SequenceOutcome, TransactionId,
+    Sequence, SequenceOutcome, TopicRecordCounts, TransactionId, UNNAMED_TOPIC,
     batch::Batch,
     limits::{
         ABORT_SEQUENCES_MAX, ABORTED_RANGES_MAX, IN_FLIGHT_BATCHES_MAX, REPORTED_ABORTS_MAX,
@@ -47,7 +47,7 @@ use super::{
 };
 use crate::{
     keys::evaluated_txn::{Commit, TxnOutcome},
-    staging::table::StagingTable,
+    staging::table::{Run, StagingTable},
     state_hash::{StateHash, split_u128},
 };
 
@@ -89,6 +89,7 @@ pub(crate) struct ProducerEntry {
     dedup_window: DedupWindow,
     /// The newest batches of a named producer, as part of the index by producer.
     pub(super) newest_batch_chain: Option<BatchChain>,
+    pub(super) record_counts: TopicRecordCounts,
     /// The aborted ranges of sequence numbers, from the start (inclusive) to the end (exclusive).
     aborted_ranges: OrdMap<Sequence, Sequence>,
     staged: StagedSequences,
@@ -150,6 +151,7 @@ impl ProducerEntry {
             next_sequence: Sequence(0),
             dedup_window: DedupWindow::default(),
             newest_batch_chain: None,
+            record_counts: TopicRecordCounts::default(),
             aborted_ranges: OrdMap::new(),
             staged: StagedSequences::default(),
             is_retired: false,
@@ -470,15 +472,18 @@ impl ProducerEntry {
         );
     }
 
-    /// Adds batches to the index of a named producer. If they start a new chain, returns the end of the full one.
-    pub(super) fn extend_batch_chain(
+    /// Indexes and counts committed batches of a named producer. If they start a new chain, returns the end of the full
+    /// one.
+    pub(super) fn add_committed_run(
         &mut self,
-        batches: BatchChain,
+        topic: Option<&str>,
+        Run { chain: batches, record_count, .. }: Run,
         bytes_max: u32,
     ) -> Option<BatchLocation> {
         if self.name.is_empty() {
             return None;
         }
+        self.record_counts.add(topic.unwrap_or(UNNAMED_TOPIC), record_count.into());
         let extended =
             self.newest_batch_chain.and_then(|chain| chain.with_chain_appended(batches, bytes_max));
         let previous = self.newest_batch_chain.replace(extended.unwrap_or(batches));
@@ -597,6 +602,7 @@ impl ProducerEntry {
             in_doubt: self.staged.bounds(),
             retired: self.is_retired,
             note: self.annotation.to_string(),
+            record_counts: self.record_counts.clone(),
         }
     }
 
@@ -616,6 +622,8 @@ impl ProducerEntry {
 
         let [epoch, opened_at, epoch_start, next, retired] = numbers;
         let [index, part, size] = self.newest_batch_chain.map(BatchChain::hash_input).unwrap_or_default();
+        let counts: StateHash =
+            self.record_counts.iter().map(|(topic, count)| StateHash::of_numbers([topic, count])).sum();
         StateHash::of_numbers([
             id.0,
             text,
@@ -632,6 +640,7 @@ impl ProducerEntry {
             index,
             part,
             size,
+            counts.0,
         ])
     }
 
@@ -703,6 +712,7 @@ pub(crate) struct EncodedProducer {
     is_retired: bool,
     annotation: String,
     newest_batch_chain: Option<BatchChain>,
+    record_counts: TopicRecordCounts,
 }
 
 impl From<&ProducerEntry> for EncodedProducer {
@@ -735,6 +745,7 @@ impl From<&ProducerEntry> for EncodedProducer {
             is_retired,
             annotation,
             newest_batch_chain,
+            record_counts: producer.record_counts.clone(),
         }
     }
 }
@@ -752,6 +763,7 @@ impl From<EncodedProducer> for ProducerEntry {
         producer.next_sequence = next_sequence;
         producer.is_retired = is_retired;
         producer.staged = encoded.staged;
+        producer.record_counts = encoded.record_counts;
         encoded.dedup_entries.into_iter().for_each(|slot| producer.dedup_window.push(slot));
         encoded.aborted_ranges.into_iter().for_each(|(first, end)| producer.insert_aborted_range(first, end));
         producer

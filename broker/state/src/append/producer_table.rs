@@ -21,20 +21,19 @@ use bytes::Bytes;
 use sequor_injected_bugs::inject_bug;
 use sequor_protocol::{
     self as wire, BatchLocation, Epoch, Instance, Offset, OffsetSpan, ProducerId, Rejection, RetireResponse,
-    Sequence, batch::Batch, encoding::encoded_size,
+    Sequence, TopicRecordCounts, batch::Batch, encoding::encoded_size,
 };
 use serde::{Deserialize, Serialize};
 
 pub use super::producer_state::{AppendDedupResult, TxnDedupResult};
 use super::{
-    batch_chain::BatchChain,
     dedup_window::WriteKind,
     producer_index::{FullChain, ProducerIndex},
     producer_state::ProducerEntry,
     producer_store::{ProducerStore, ProducerStoreCheckpoint},
 };
 use crate::{
-    keys::evaluated_txn::Commit, pagination::take_page, shared_block::CheckpointBlocks,
+    keys::evaluated_txn::Commit, pagination::take_page, shared_block::CheckpointBlocks, staging::table::Run,
     state_hash::StateHash, state_machine::StateMachine,
 };
 
@@ -199,6 +198,12 @@ impl ProducerTable {
         }
     }
 
+    /// Returns how many records the producer with this name has committed to each topic.
+    #[must_use]
+    pub fn record_counts(&self, name: &str) -> TopicRecordCounts {
+        self.get_by_name(name).map(|(_, producer)| producer.record_counts.clone()).unwrap_or_default()
+    }
+
     /// See [`ProducerIndex::remove_trimmed`].
     pub(crate) fn remove_trimmed_chains(&mut self, first: Offset) {
         self.batch_index.remove_trimmed(first);
@@ -260,12 +265,12 @@ impl ProducerTable {
         batch: &Batch,
         span: OffsetSpan,
         first_unacked: Sequence,
-        chain: BatchChain,
+        run: Run,
         chain_bytes_max: u32,
     ) {
         let full = self.update_producer(batch.producer(), |producer| {
             producer.apply_batch(batch, WriteKind::Append, span, first_unacked);
-            producer.extend_batch_chain(chain, chain_bytes_max)
+            producer.add_committed_run(batch.topic(), run, chain_bytes_max)
         });
         if let Some(full) = full {
             self.batch_index.insert((batch.producer(), span.offset, full));
@@ -276,12 +281,13 @@ impl ProducerTable {
     pub(crate) fn apply_placement(
         &mut self,
         id: ProducerId,
+        topic: Option<&str>,
         offset: Offset,
-        chain: BatchChain,
+        run: Run,
         chain_bytes_max: u32,
     ) {
         if let Some(full) =
-            self.update_producer(id, |producer| producer.extend_batch_chain(chain, chain_bytes_max))
+            self.update_producer(id, |producer| producer.add_committed_run(topic, run, chain_bytes_max))
         {
             self.batch_index.insert((id, offset, full));
         }

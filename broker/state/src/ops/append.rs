@@ -188,7 +188,7 @@ impl WriteOp for AppendOp {
             epoch: batch.epoch(),
         };
         let chain_bytes_max = state.initial_config.settings().batch_chain_bytes_max;
-        state.producers.apply_append(batch, span, self.first_unacked, run.chain, chain_bytes_max);
+        state.producers.apply_append(batch, span, self.first_unacked, run, chain_bytes_max);
 
         let topic = batch.topic();
         if let Some(name) = topic

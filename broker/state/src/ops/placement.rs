@@ -161,10 +161,10 @@ impl WriteOp for Placement {
             state.groups.apply_transaction(matches, state.log_time_ms);
         }
 
-        let chain = run.chain.ending_at(self.location(state.entry_index));
+        let run = Run { chain: run.chain.ending_at(self.location(state.entry_index)), ..run };
         let chain_bytes_max = state.initial_config.settings().batch_chain_bytes_max;
-        state.producers.apply_placement(producer, position.offset, chain, chain_bytes_max);
-        state.append_run(topic.as_deref(), &position, Run { chain, ..run });
+        state.producers.apply_placement(producer, topic.as_deref(), position.offset, run, chain_bytes_max);
+        state.append_run(topic.as_deref(), &position, run);
         state.staging.remove_placed_run(run_id);
         if state.producers.name(producer).is_some() {
             state.staging.set_placed_end_offset(producer, state.end_offset);

@@ -72,7 +72,7 @@ pub use list_producers::{ListProducersRequest, ProducerPage};
 pub use list_retention_rules::ListRetentionRulesRequest;
 pub use list_topics::{ListTopicsRequest, ListTopicsResponse};
 pub use list_transactions::{ListTransactionsRequest, ListTransactionsResponse, TransactionInfo};
-pub use open_producer::{BatchMetadata, OpenProducerRequest, ProducerInfo};
+pub use open_producer::{BatchMetadata, OpenProducerRequest, ProducerInfo, TopicRecordCounts};
 pub use open_session::{OpenSessionRequest, SessionPurpose};
 pub use preview_retention::{
     DeletionEstimate, PreviewCursor, PreviewRetentionRequest, PreviewRetentionResponse, RetentionPreview,

@@ -1,11 +1,12 @@
 //! Opening a named producer.
 
 use serde::{Deserialize, Serialize};
+use xxhash_rust::xxh3::xxh3_64;
 
 use super::Rpc;
 use crate::{
     Epoch, Instance, Offset, ProducerId, Rejection, Sequence, SequenceOutcome, StreamKind, byte_array_serde,
-    limits::check_producer_name,
+    limits::{COUNTED_TOPICS_MAX, check_producer_name},
 };
 
 /// Opens a named producer with a new epoch, which fences the previous writer (as in Kafka's KIP-98).
@@ -57,6 +58,45 @@ pub struct ProducerInfo {
     pub retired: bool,
     /// The annotation of the name. Empty if there is none.
     pub note: String,
+    /// The number of committed records in each topic. Empty for a session.
+    pub record_counts: TopicRecordCounts,
+}
+
+/// How many records a named producer has committed under each topic name, including those that were removed since.
+///
+/// Only its first [`COUNTED_TOPICS_MAX`] topics are counted. A name is stored as its 64-bit XXH3 hash.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TopicRecordCounts(Vec<(u64, u64)>);
+
+impl TopicRecordCounts {
+    /// Returns the count of a topic or of [`UNNAMED_TOPIC`](crate::UNNAMED_TOPIC), or `None` if it is unknown.
+    #[must_use]
+    pub fn get(&self, topic: &str) -> Option<u64> {
+        let wanted = xxh3_64(topic.as_bytes());
+        let count = self.iter().find_map(|(hash, count)| (hash == wanted).then_some(count));
+        count.or((self.0.len() < COUNTED_TOPICS_MAX).then_some(0))
+    }
+
+    /// Returns whether the producer has committed no record.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// Iterates over the hashes of the names, each with its count.
+    pub fn iter(&self) -> impl Iterator<Item = (u64, u64)> {
+        self.0.iter().copied()
+    }
+
+    /// Counts further records of a topic.
+    pub fn add(&mut self, topic: &str, record_count: u64) {
+        let wanted = xxh3_64(topic.as_bytes());
+        if let Some((_, count)) = self.0.iter_mut().find(|(hash, _)| *hash == wanted) {
+            *count += record_count;
+        } else if self.0.len() < COUNTED_TOPICS_MAX {
+            self.0.push((wanted, record_count));
+        }
+    }
 }
 
 /// The metadata that a broker keeps about a batch to deduplicate retries.

@@ -2,10 +2,7 @@
 
 use std::cmp::Reverse;
 
-use sequor_client::{
-    CallError, Client,
-    protocol::{ListTopicsRequest, UNNAMED_TOPIC},
-};
+use sequor_client::{CallError, Client, protocol::UNNAMED_TOPIC};
 
 use super::topics::TopicSummary;
 use crate::terminal::{humanize::format_bytes, sanitize::sanitize};
@@ -16,9 +13,7 @@ use crate::terminal::{humanize::format_bytes, sanitize::sanitize};
 /// Fails if the client may not list the topics, or if the cluster does not respond.
 pub async fn fetch_topics_by_size(client: &Client) -> Result<Vec<TopicSummary>, CallError> {
     let mut listing = client.topics().list("").await?;
-    let unnamed = client.call(ListTopicsRequest { from: UNNAMED_TOPIC.to_owned(), limit: 1 }).await?;
-    listing.extend(unnamed.topics.into_iter().filter(|topic| topic.bytes > 0));
-
+    listing.extend(Some(client.topics().unnamed().await?).filter(|unnamed| unnamed.bytes > 0));
     let mut topics = TopicSummary::from_listing(listing);
     topics.sort_by_cached_key(|topic| Reverse(topic.bytes()));
     Ok(topics)

@@ -21,7 +21,10 @@ use sequor_cli_common::{
     exit_codes::{CliError, CliExitCode},
     terminal::humanize::format_ungrouped_count,
 };
-use sequor_client::{Record, protocol::ProducerInfo};
+use sequor_client::{
+    Record,
+    protocol::{ProducerInfo, UNNAMED_TOPIC, limits::COUNTED_TOPICS_MAX},
+};
 use tokio::io::AsyncBufRead;
 use xxhash_rust::xxh3::Xxh3Default;
 
@@ -53,10 +56,6 @@ struct ContentCount {
 #[derive(Debug, Default)]
 pub(super) struct WrittenRecords {
     counts_by_digest: HashMap<[u8; 16], ContentCount>,
-    /// Sequence number of the producer's oldest record that the input's topic still has.
-    oldest_sequence: Option<u64>,
-    /// Number of older records that other topics still have.
-    older_retained_count: u64,
     /// Number of records read from the log.
     read_count: u64,
     /// Number of those records that have not been matched with an input record.
@@ -84,12 +83,9 @@ impl WrittenRecords {
                      {RECORDS_MAX} records"
                 )));
             }
-            if history.is_in_other_topic(&written) {
-                self.older_retained_count += u64::from(self.oldest_sequence.is_none());
-            } else {
-                self.oldest_sequence.get_or_insert(written.sequence.0);
+            if !history.is_in_other_topic(&written) {
+                self.add(&to_original_record(written));
             }
-            self.add(&to_original_record(written));
         }
         Ok(())
     }
@@ -108,17 +104,23 @@ impl WrittenRecords {
         self.read_count
     }
 
-    /// Returns the sequence number of the producer's oldest record in the input's topic, or else its next one.
-    pub(super) fn oldest_sequence(&self, producer_info: &ProducerInfo) -> u64 {
-        self.oldest_sequence.unwrap_or(producer_info.next.0)
-    }
-
-    /// Returns the number of the producer's records that have been trimmed.
-    pub(super) fn trimmed_count(&self, producer_info: &ProducerInfo) -> u64 {
-        let oldest = self.oldest_sequence(producer_info);
-        let aborted =
-            producer_info.aborted.iter().map(|(first, end)| end.0.min(oldest).saturating_sub(first.0));
-        oldest.saturating_sub(aborted.sum::<u64>() + self.older_retained_count)
+    /// Returns how many of the producer's records in the input's topic have been removed.
+    ///
+    /// # Errors
+    /// Fails if the brokers have not counted the producer's records in that topic.
+    pub(super) fn trimmed_count(
+        &self,
+        producer: &ProducerInfo,
+        topic: Option<&str>,
+    ) -> Result<u64, CliError> {
+        let committed = producer.record_counts.get(topic.unwrap_or(UNNAMED_TOPIC)).ok_or_else(|| {
+            CliExitCode::Precondition.with_message(format!(
+                "nothing was written: --missing supports only the first {COUNTED_TOPICS_MAX} topics of producer {:?}. \
+                 Remove all records that were written from the input, and append the rest with a new producer",
+                producer.name
+            ))
+        })?;
+        Ok(committed.saturating_sub(self.read_count))
     }
 
     /// Reads ahead in the input until it finds a record that the producer has written.
@@ -223,13 +225,6 @@ impl WrittenRecords {
     }
 }
 
-/// Returns whether the producer's listed aborted ranges have all of its used sequence numbers that are not committed.
-/// Otherwise [`WrittenRecords::trimmed_count`] may include records that were never written.
-pub(super) fn lists_all_uncommitted(producer_info: &ProducerInfo) -> bool {
-    let listed_count: u64 = producer_info.aborted.iter().map(|(first, end)| end.0 - first.0).sum();
-    listed_count == producer_info.aborted_count && producer_info.in_doubt.is_none()
-}
-
 /// Returns the advice for a user whose input cannot be compared, because the records were trimmed.
 pub(super) fn trimmed_input_hint(word: &str) -> String {
     format!(
@@ -238,11 +233,9 @@ pub(super) fn trimmed_input_hint(word: &str) -> String {
     )
 }
 
-/// Hashes the topic, the key and the value. A line has the same hash with and without its newline.
+/// Hashes the key and the value. A line has the same hash with and without its newline.
 fn record_content_digest(record: &Record) -> [u8; 16] {
     let mut hasher = Xxh3Default::new();
-    hasher.update(record.topic.as_deref().unwrap_or_default().as_bytes());
-    hasher.update(&[0]);
     for part in [&record.key, &record.value] {
         hasher.update(&part.as_ref().map_or(u64::MAX, |bytes| bytes.len() as u64).to_le_bytes());
         hasher.update(part.as_deref().unwrap_or_default());
