@@ -1,11 +1,11 @@
 //! Brokers reclaim garbage by themselves, within their copy ratios and their free space, and change no retained record.
 
-use sequor_broker::core::{Subscription, TransferId, WindowLimits};
+use sequor_broker::core::{SnapshotReport, Subscription, TransferId, WindowLimits};
 use sequor_client::{
     Record, Transaction,
     protocol::{
-        Epoch, GetEndRequest, Offset, OffsetSpec, Op, ProducerId, RecordFilter, Rejection, RemovalId,
-        Response, RetainRequest, Sequence, TopicError, TopicRetention, limits::COUNTED_TOPICS_MAX,
+        BrokerId, Epoch, GetEndRequest, Offset, OffsetSpec, Op, ProducerId, RecordFilter, Rejection,
+        RemovalId, Response, RetainRequest, Sequence, TopicError, TopicRetention, limits::COUNTED_TOPICS_MAX,
     },
 };
 
@@ -277,6 +277,45 @@ fn backup_holds_no_garbage_under_backpressure() {
     workload.cluster.core(1).set_free_disk_bytes(now, MIB);
     workload.cluster.run_until_idle();
     assert!(workload.cluster.core(1).poll_segment_deletion().is_some());
+}
+
+#[test]
+fn relocation_follows_a_backup_instead_of_taking_the_last_free_space() {
+    let mut workload = Workload::start(WindowLimits::DEFAULT, None);
+    (0..8).for_each(|_| workload.append("kept", 1_000_000).unwrap());
+    let middle = workload.cluster.core(1).applied_index();
+    (0..8).for_each(|_| workload.append("kept", 1_000_000).unwrap());
+    (0..70).for_each(|_| workload.append("noise", 1_000_000).unwrap());
+    let mut copied_with = |held_index, free_bytes| {
+        let now = workload.cluster.now;
+        workload.cluster.core(1).hold_log_for_transfer(now, TransferId::Backup(7), held_index);
+        workload.cluster.core(1).set_free_disk_bytes(now, free_bytes);
+        workload.run_ticks(300);
+        workload.append("noise", 1).unwrap();
+        workload.run_ticks(300);
+        workload.copied_and_freed_bytes().0
+    };
+
+    assert_eq!(copied_with(1, 25 * MIB), 0);
+    assert!((MIB..8 * MIB).contains(&copied_with(middle, 25 * MIB)));
+    assert!(copied_with(middle, 10 * MIB) > 8 * MIB, "appends outrank the backup");
+}
+
+#[test]
+fn leader_reclaims_its_window_for_a_member_whose_snapshot_does_not_fit() {
+    let mut workload = Workload::start(WindowLimits::DEFAULT, None);
+    (0..24).for_each(|_| workload.append("noise", 1_000_000).unwrap());
+    let now = workload.cluster.now;
+    let leader = workload.cluster.core(1);
+    leader.handle_snapshot_request(now, BrokerId(3), None);
+    leader.handle_snapshot_report(
+        now,
+        BrokerId(3),
+        SnapshotReport { is_disk_full: true, ..SnapshotReport::default() },
+    );
+
+    workload.run_ticks(300);
+    assert!(workload.copied_and_freed_bytes().1 > 16 * MIB);
 }
 
 #[test]

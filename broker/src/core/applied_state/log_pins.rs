@@ -109,6 +109,16 @@ impl LogPins {
         (lowest >= second_segment).then_some(lowest)
     }
 
+    /// Returns the start of the oldest segment that a transfer holds, if there is a transfer.
+    pub(super) fn first_held_index(&self, log: &Log) -> Option<Index> {
+        let held = self
+            .holds
+            .first_pinned_indexes(log, self.lowest_checkpoint_pin())
+            .map(|(_, index)| index)
+            .min()?;
+        Some(log.segment_first_indexes().rfind(|first| *first <= held).unwrap_or(0))
+    }
+
     /// Returns who keeps how many bytes of segments.
     pub(super) fn pins_by_holder(&self, applied: AppliedView<'_>) -> Vec<LogPin> {
         let log = applied.log();

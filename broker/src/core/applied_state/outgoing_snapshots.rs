@@ -22,7 +22,7 @@ const REPORT_TIMEOUT_US: u64 = 5_000_000;
 const CATCH_UP_TIMEOUT_US: u64 = 60_000_000;
 
 /// The periodic report of a broker that is fetching a snapshot.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SnapshotReport {
     /// The broker that supplies the snapshot, if one is chosen.
     pub source_broker: Option<BrokerId>,
@@ -30,6 +30,8 @@ pub struct SnapshotReport {
     pub next_index: Index,
     /// How much the receiver has stored.
     pub progress: SnapshotProgress,
+    /// Whether the snapshot did not fit on the receiver's disk. It then waits for a smaller one.
+    pub is_disk_full: bool,
 }
 
 /// The transfers in progress, by receiver.
@@ -72,6 +74,12 @@ impl BrokerCore {
 
     /// Records the progress of a peer that is fetching a snapshot from this broker or from another one.
     pub fn handle_snapshot_report(&mut self, now: MonotonicTime, peer: BrokerId, report: SnapshotReport) {
+        if report.is_disk_full {
+            self.outgoing_snapshots.remove(&peer);
+            self.release_log_hold(TransferId::Snapshot(peer));
+            self.replica.receiver_lacks_space_until = now + REPORT_TIMEOUT_US;
+            return;
+        }
         if !self.is_leader() && report.source_broker != Some(self.settings.broker) {
             return;
         }

@@ -116,7 +116,7 @@ pub(super) fn next_step(applied: AppliedView<'_>, newest: &StatePins, target: In
     let first_needed = newest.first_needed_index();
     let live = newest.live_bytes_by_index.range(..target).map(|(index, bytes)| (*index, *bytes));
     let Some(whole_end) = first_excess(live, budget_bytes) else {
-        return Some(ReclaimStep { end_index: target, splits_extents: false });
+        return (target > first_needed).then_some(ReclaimStep { end_index: target, splits_extents: false });
     };
 
     // Split extents take no more than their entries. The other half is for their descriptions, and for the runs of open

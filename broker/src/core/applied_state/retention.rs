@@ -147,13 +147,18 @@ impl RetentionScheduler {
         let newest = pins
             .newest_checkpoint()
             .filter(|newest| newest.applied_index >= self.last_relocation_entry_index)?;
-        // On a full disk, the previous step must first return its space.
-        let awaits_space = self.wants_checkpoint && applied.replica.local_or_quorum_shortage().is_some();
+        // Copies of held entries free nothing. They would fill the disk, which ends the hold and fails its transfer.
+        let held_index = pins
+            .first_held_index(applied.log())
+            .filter(|_| applied.replica.is_space_short() && applied.replica.can_defer_reclaim());
+        // Beside a transfer and on a full disk, the previous step must first return its space.
+        let awaits_space = self.wants_checkpoint
+            && (held_index.is_some() || applied.replica.local_or_quorum_shortage().is_some());
         if awaits_space || state.trim_progress() < state.trim_target() {
             return None;
         }
         let target = reclaim_target(applied, newest, pins.window.reclaim_limit(applied))?;
-        let step = next_step(applied, newest, target)?;
+        let step = next_step(applied, newest, target.min(held_index.unwrap_or(target)))?;
         Some(Relocation::new(step, newest.has_live_data_before(step.end_index)))
     }
 

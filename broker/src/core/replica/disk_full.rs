@@ -169,6 +169,9 @@ impl Replica {
         }
         self.quorum_disk_shortage = shortage;
         self.peer_space = peer_space;
+        if now < self.receiver_lacks_space_until {
+            self.peer_space.worst.pressure = peer_space.worst.pressure.max(SpacePressure::Short);
+        }
     }
 
     pub(in crate::core) fn update_volume(
@@ -299,6 +302,13 @@ impl Replica {
             return (self.usable_reserve_bytes() * 3 / 4).min(half_segment);
         }
         self.volume.report.relocation_bytes_max.min(self.peer_space.worst.relocation_bytes_max)
+    }
+
+    /// Returns whether reclaiming can still wait, because each broker has more than three times the headroom free.
+    pub(in crate::core) fn can_defer_reclaim(&self) -> bool {
+        self.relocation_budget_bytes() > self.volume.headroom_bytes
+            && self.exhausted_resource().is_none()
+            && self.peer_space.worst.pressure <= SpacePressure::Short
     }
 
     /// Returns the preallocated bytes, without a sixteenth of a segment for elections and no-op entries.

@@ -116,6 +116,8 @@ pub(super) struct Replica {
     pub(in crate::core) volume: volume::Volume,
     /// The space of the followers that this leader reaches.
     peer_space: peer_disks::PeerSpace,
+    /// Until this time, a member whose snapshot did not fit on its disk counts as a follower that is short of space.
+    pub(in crate::core) receiver_lacks_space_until: MonotonicTime,
     /// The size of this leader's log in bytes, if it is trimmed, and 0 otherwise. Heartbeats carry it.
     log_bytes_if_trimmed: u64,
     /// When this broker's disk became full, if it is full.
@@ -189,6 +191,7 @@ impl Replica {
             quorum_disk_shortage: None,
             volume: volume::Volume::default(),
             peer_space: peer_disks::PeerSpace::default(),
+            receiver_lacks_space_until: MonotonicTime(0),
             log_bytes_if_trimmed: 0,
             disk_full_since: None,
             checkpoint_shortage: None,

@@ -55,6 +55,7 @@ pub(in crate::core) struct Volume {
     /// Since when the broker has had no space for appends.
     pub(super) rejecting_since: Option<MonotonicTime>,
     status: Option<SpaceStatus>,
+    pub(super) headroom_bytes: u64,
     /// Whether less than the headroom is free.
     pub(in crate::core) is_in_headroom: bool,
     append_credit_bytes: Cell<u64>,
@@ -130,6 +131,7 @@ impl Volume {
         // Clients keep writing during a relocation, and get the other half.
         let relocation_bytes_max =
             free.saturating_sub(headroom).max(free.min(headroom)).max(log.settings().segment_bytes) / 2;
+        self.headroom_bytes = headroom;
         self.is_in_headroom = free < headroom;
         self.report = SpaceReport { pressure, relocation_bytes_max };
         self.rejecting_since =

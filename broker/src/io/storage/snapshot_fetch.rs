@@ -5,7 +5,7 @@
 
 use std::{collections::BTreeMap, io};
 
-use sequor_protocol::{BrokerId, SnapshotProgress};
+use sequor_protocol::BrokerId;
 use sequor_wal::{Disk, EntryId, Index, MissingEntryRange, RepairError, SyncError, snapshot_install};
 use thiserror::Error;
 use tokio::time::{Instant, sleep};
@@ -214,7 +214,7 @@ impl Repairer {
         source_broker: Option<BrokerId>,
         step: impl Future<Output = T>,
     ) -> T {
-        let report = SnapshotReport { source_broker, next_index: 0, progress: SnapshotProgress::default() };
+        let report = SnapshotReport { source_broker, ..SnapshotReport::default() };
         self.broker.snapshot_report.set(Some(report));
         let result = step.await;
         self.broker.snapshot_report.set(None);
@@ -251,9 +251,14 @@ impl Repairer {
                 tracing::error!(
                     target: LOG_TARGET,
                     retry_s = SNAPSHOT_DISK_FULL_BACKOFF.as_secs(),
-                    "the snapshot does not fit on this broker's disk: enlarge the disk, or retain less data"
+                    "the snapshot does not fit on this broker's disk, so the leader now reclaims its garbage. If this \
+                     recurs, enlarge the disk, or retain less data"
                 );
+                self.broker
+                    .snapshot_report
+                    .set(Some(SnapshotReport { is_disk_full: true, ..SnapshotReport::default() }));
                 sleep(SNAPSHOT_DISK_FULL_BACKOFF).await;
+                self.broker.snapshot_report.set(None);
                 step = SnapshotInstallStep::Unusable("its snapshot did not fit on the disk".into());
             }
 
@@ -319,8 +324,12 @@ impl Repairer {
         while let SnapshotInstallStep::Receive(receiver) = step {
             let MissingEntryRange { prev_entry, last_entry } = receiver.missing_entries();
             let progress = receiver.progress();
-            let report =
-                SnapshotReport { source_broker: Some(peer), next_index: prev_entry.index + 1, progress };
+            let report = SnapshotReport {
+                source_broker: Some(peer),
+                next_index: prev_entry.index + 1,
+                progress,
+                is_disk_full: false,
+            };
             self.broker.snapshot_report.set(Some(report));
             if !entries.is_empty() {
                 retries.report_snapshot_progress(peer, progress);
