@@ -61,38 +61,55 @@ impl WindowLimits {
     }
 }
 
+/// What a relocation of the oldest segments frees beyond what its copy ratio requires.
+struct RelocationGain {
+    bytes: i128,
+    ratio: u64,
+    /// The padding that the relocation writes if it copies anything. It is 0 once `bytes` includes it.
+    padding_bytes: u64,
+}
+
+impl RelocationGain {
+    fn new(ratio: u64, key_count: usize, alignment: u32) -> Self {
+        // Each slice of the scan of the keys may write a block and a sync marker for one value. Without this cost, the
+        // leader could keep relocating in order to free the padding of the previous relocation.
+        let slice_count = (key_count / ITEMS_PER_SLICE) as u64;
+        Self { bytes: 0, ratio, padding_bytes: slice_count * 2 * u64::from(alignment) }
+    }
+
+    fn cost(&self, written_bytes: u64) -> i128 {
+        i128::from(written_bytes + written_bytes / self.ratio)
+    }
+
+    fn add_segment(&mut self, file_bytes: u64, live_bytes: u64) {
+        let padding_bytes = if live_bytes > 0 { std::mem::take(&mut self.padding_bytes) } else { 0 };
+        self.bytes += i128::from(file_bytes) - self.cost(live_bytes + padding_bytes);
+    }
+}
+
 /// Returns the index up to `limit` before which a relocation frees the most within its ratio, if there is one. The
 /// result follows from the newest checkpoint, which can only overestimate the live data.
 pub(super) fn reclaim_target(applied: AppliedView<'_>, newest: &StatePins, limit: Index) -> Option<Index> {
     let log = applied.log();
     let limit = limit.min(newest.applied_index + 1);
     let ratio = if applied.replica.is_space_short() { SHORT_COPY_RATIO } else { COPY_RATIO };
-    let cost = |live_bytes: u64| i128::from(live_bytes + live_bytes / ratio);
     // Records expire in the order of the log, so the rest of a partly expired segment usually follows soon.
     let may_end_with = |live_bytes| {
         live_bytes <= log.settings().segment_bytes / NEGLIGIBLE_DIVISOR || is_reclaim_urgent(applied)
     };
 
-    // Each slice of the scan of the keys may write a block and a sync marker for one value. Without this cost, the
-    // leader could keep relocating in order to free the padding of the previous relocation.
-    let slice_count = (applied.machine().kv().len() / ITEMS_PER_SLICE) as u64;
-    let mut padding_bytes = slice_count * 2 * u64::from(log.settings().alignment);
-
+    let mut gain = RelocationGain::new(ratio, applied.machine().kv().len(), log.settings().alignment);
     let first_needed = newest.first_needed_index();
     let mut start = first_needed;
-    let mut gain = 0;
     let mut best_gain = 0;
     let mut target = None;
     let segments = log.closed_segment_ends_and_sizes().take_while(|(boundary, _)| *boundary <= limit);
     for (boundary, file_bytes) in segments.filter(|(boundary, _)| *boundary > first_needed) {
         let live_bytes = newest.live_bytes_in(start..boundary);
-        let earlier_gain = gain;
-        gain += i128::from(file_bytes) - cost(live_bytes);
-        if live_bytes > 0 {
-            gain -= cost(std::mem::take(&mut padding_bytes));
-        }
-        if gain > best_gain {
-            best_gain = gain;
+        let earlier_gain = gain.bytes;
+        gain.add_segment(file_bytes, live_bytes);
+        if gain.bytes > best_gain {
+            best_gain = gain.bytes;
             target = if may_end_with(live_bytes) {
                 Some(boundary)
             } else {
@@ -104,7 +121,8 @@ pub(super) fn reclaim_target(applied: AppliedView<'_>, newest: &StatePins, limit
 
     // The segments of the followers start at other entries, so they may gain from the rest of the last one.
     let rest_bytes = newest.live_bytes_in(start.min(limit)..limit);
-    let includes_rest = target == Some(start) && may_end_with(rest_bytes) && cost(rest_bytes) < gain;
+    let includes_rest =
+        target == Some(start) && may_end_with(rest_bytes) && gain.cost(rest_bytes) < gain.bytes;
     if includes_rest { Some(limit) } else { target }
 }
 
@@ -153,4 +171,24 @@ fn end_within_bytes(log: &Log, first: Index, bytes_max: u64) -> Index {
         }
     }
     fitting
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn relocation_does_not_pay_if_it_frees_only_its_own_padding() {
+        // A relocation of one small value in each of 1,024 slices fills one segment.
+        let pays = |live_bytes_by_segment: &[u64]| {
+            let mut gain = RelocationGain::new(SHORT_COPY_RATIO, 1024 * ITEMS_PER_SLICE, 4096);
+            for live_bytes in live_bytes_by_segment {
+                gain.add_segment(8 << 20, *live_bytes);
+            }
+            gain.bytes > 0
+        };
+        assert!(!pays(&[100_000]));
+        assert!(pays(&[0]), "a relocation without live data writes no padding");
+        assert!(pays(&[100_000, 100_000]), "one scan of the keys serves all segments");
+    }
 }
