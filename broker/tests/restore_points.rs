@@ -66,6 +66,7 @@ fn restore(wall_minutes: &[u64], point: RestorePoint) -> Result<RestoreReport, R
     backup.extent.revision = Revision(last_index);
     let source = RestoreSource {
         prev_entry: initial.last_entry(),
+        first_copied_index: 0,
         checkpoints: vec![initial],
         backup: Some(backup),
         entries: entries.map(|(index, data)| Ok(Entry { index, term: 1, kind: EntryKind::Normal, data })),

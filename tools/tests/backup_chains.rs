@@ -2,6 +2,7 @@
 
 use std::fs;
 
+use sequor_broker::setup::SurvivingDataDir;
 use sequor_client::{
     Client, Config,
     backup::{BackupFileReader, BackupMetadata},
@@ -83,6 +84,33 @@ fn overlapping_backups_reach_the_points_between_them_and_gaps_are_refused() {
     expect(&cluster, "once payout -- echo paid", 0, "paid");
     ok(&cluster, "recovery resume-ids --skip 0");
     assert_eq!(ok(&cluster, "ids allocate users"), "50000002");
+}
+
+#[test]
+fn restore_from_several_backups_omits_the_log_that_was_reclaimed_at_the_point() {
+    let mut cluster = Cluster::start_single();
+    ok(&cluster, "kv put licence a-value-that-is-stored-only-in-the-log");
+    append_segment(&cluster);
+    append_segment(&cluster);
+    ok(&cluster, "backup monday");
+    back_up_trimmed(&cluster, 95, 1, "before-point");
+    assert_eq!(cluster.run_with_input(&["append", "--batch", "1"], b"kept\nmistake\n").0, 0);
+    let deleted_index = metadata(&cluster, "before-point").prev_entry.0;
+    back_up_trimmed(&cluster, 195, deleted_index + 50, "tuesday");
+    expect(&cluster, "restore tuesday new --until 201", 3, "Pass older backups");
+
+    cluster.kill_all();
+    fs::remove_dir_all(cluster.path("made")).unwrap();
+    let address = free_listen_addresses(1);
+    ok(&cluster, &format!("restore monday tuesday made --until 201 --brokers 1 --listen {address}"));
+    let restored = SurvivingDataDir::open(&cluster.path("made/broker-1")).unwrap();
+    let omitted_index = restored.restore_input().unwrap().source.prev_entry.index;
+    assert!(omitted_index >= deleted_index, "{omitted_index} < {deleted_index}");
+    drop(restored);
+
+    cluster.launch(0);
+    assert_eq!(ok(&cluster, "kv get licence"), "a-value-that-is-stored-only-in-the-log");
+    assert_eq!(ok(&cluster, "tail --from 95 -o raw").lines().count(), 201 - 95);
 }
 
 #[test]

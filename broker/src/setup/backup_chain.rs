@@ -9,6 +9,9 @@
 //!
 //! Only the checkpoints of the base stay in memory, and the files are read one after the other. Where two logs join,
 //! their chained checksums must be equal, which proves that they have the same history.
+//!
+//! The joined log can exceed the old cluster's volume. A first pass up to the point therefore finds the entries that
+//! the state there no longer needs, and the restore does not copy those.
 
 use std::{
     collections::VecDeque,
@@ -25,6 +28,7 @@ use super::{
     RestoreError, RestoreFailure, RestoreInput, RestorePoint, RestoreSourceError,
     restore_source::{Entries, read_log},
 };
+use crate::core::applied_state::restore::RestoreSource;
 
 /// The reason why several backups cannot be restored together.
 #[derive(Debug, Error)]
@@ -96,12 +100,13 @@ struct BackupFile {
 impl RestoreInput<'static> {
     /// Opens backups of one cluster, in any order, for a restore to `point`. A directory stands for its files, except
     /// for hidden and `.partial` ones. Also returns the files that the restore reads, oldest first.
+    /// If there are several, this call replays their log up to `point`.
     ///
     /// # Errors
     ///
     /// Returns [`RestoreError::Chain`] if the backups cannot be joined, and [`RestoreFailure::TooEarly`] if none
-    /// reaches back to `point`. Otherwise fails like [`RestoreInput::open_backup`]. Different histories may be reported
-    /// later, during the restore.
+    /// reaches back to `point`. Otherwise fails like [`RestoreInput::open_backup`] and
+    /// [`RestoreSource::first_needed_index`]. Different histories may be reported later, during the restore.
     pub fn open_backups(
         paths: &[PathBuf],
         point: Option<RestorePoint>,
@@ -121,6 +126,17 @@ impl RestoreInput<'static> {
 
         let (mut input, chain) = open_base(&files, requested, &newest.metadata)?;
         let paths = chain.iter().map(|file| file.path.clone()).collect();
+        if chain.len() > 1 {
+            let (prev_entry, entries) = chain[0].open_log()?;
+            let first_pass = RestoreSource {
+                checkpoints: input.source.checkpoints.clone(),
+                prev_entry,
+                first_copied_index: 0,
+                backup: Some(newest.metadata),
+                entries: join_logs(prev_entry, entries, chain.clone()),
+            };
+            input.source.first_copied_index = first_pass.first_needed_index(requested)?;
+        }
         input.source.entries = join_logs(input.source.prev_entry, input.source.entries, chain);
         input.source.backup = Some(newest.metadata);
         input.last_index = newest.metadata.last_index;

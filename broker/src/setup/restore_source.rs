@@ -197,7 +197,13 @@ impl<'a> RestoreInput<'a> {
 
         let (prev_entry, entries) = read_log(reader, invalid);
         Ok(Self {
-            source: RestoreSource { checkpoints, prev_entry, backup: Some(metadata), entries },
+            source: RestoreSource {
+                checkpoints,
+                prev_entry,
+                first_copied_index: 0,
+                backup: Some(metadata),
+                entries,
+            },
             last_index: metadata.last_index,
             log_bytes: metadata.log_bytes,
         })
@@ -363,6 +369,7 @@ impl SurvivingDataDir {
             source: RestoreSource {
                 checkpoints: vec![self.checkpoint.clone()],
                 prev_entry: before,
+                first_copied_index: 0,
                 backup: None,
                 entries: Box::new(entries),
             },

@@ -103,12 +103,15 @@ pub(crate) fn restore_and_reopen(
     until: Option<RestorePoint>,
 ) -> CheckResult<RestoreReport> {
     let indexes = set.prev_entry.index + 1..=core.applied_index();
-    let source = RestoreSource {
-        checkpoints: CheckpointSet::decode(&set.encoded())?,
+    let checkpoints = CheckpointSet::decode(&set.encoded())?;
+    let open_source = |first_copied_index| RestoreSource {
+        checkpoints: checkpoints.clone(),
         prev_entry: set.prev_entry,
+        first_copied_index,
         backup: None,
-        entries: indexes.map(|index| core.log().entry(index).map_err(RestoreFailure::Read)),
+        entries: indexes.clone().map(|index| core.log().entry(index).map_err(RestoreFailure::Read)),
     };
+    let source = open_source(until.map_or(Ok(0), |point| open_source(0).first_needed_index(point))?);
     let identity = BrokerIdentity {
         cluster_id: [1; 16],
         timeline_id: [2; 16],

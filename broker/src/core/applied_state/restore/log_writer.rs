@@ -6,7 +6,9 @@
 use std::sync::Arc;
 
 use sequor_protocol::ClusterId;
-use sequor_wal::{BrokerIdentity, Disk, Entry, EntryId, IoPriority, Log, LogSettings, Vote, open_trimmed};
+use sequor_wal::{
+    BrokerIdentity, Disk, Entry, EntryId, Index, IoPriority, Log, LogSettings, Vote, open_trimmed,
+};
 
 use super::RestoreFailure;
 use crate::core::{CoreStartupState, applied_state::snapshot::incarnation};
@@ -45,6 +47,8 @@ pub struct LogWriter<'a> {
     targets: &'a [RestoreTarget],
     /// Empty until the first entry to write.
     logs: Vec<Log>,
+    /// The logs omit the entries before this index.
+    first_index: Index,
     last_entry: EntryId,
     unwritten: Vec<Entry>,
     unwritten_bytes: usize,
@@ -54,7 +58,18 @@ impl<'a> LogWriter<'a> {
     /// Creates a writer of the entries after `prev_entry`.
     #[must_use]
     pub fn new(prev_entry: EntryId, targets: &'a [RestoreTarget]) -> Self {
-        Self { targets, logs: Vec::new(), last_entry: prev_entry, unwritten: Vec::new(), unwritten_bytes: 0 }
+        Self {
+            targets,
+            logs: Vec::new(),
+            first_index: 0,
+            last_entry: prev_entry,
+            unwritten: Vec::new(),
+            unwritten_bytes: 0,
+        }
+    }
+
+    pub(super) fn omitting_before(self, first_index: Index) -> Self {
+        Self { first_index, ..self }
     }
 
     pub(super) fn last_entry(&self) -> EntryId {
@@ -72,6 +87,9 @@ impl<'a> LogWriter<'a> {
         self.last_entry = prev_entry.successor(&entry);
         if entry.index == 1 {
             return if entry.data.is_empty() { Ok(()) } else { Err(RestoreFailure::LogMismatch) };
+        }
+        if entry.index < self.first_index {
+            return Ok(());
         }
         if self.logs.is_empty() {
             self.logs =
@@ -102,10 +120,13 @@ impl<'a> LogWriter<'a> {
     ///
     /// # Errors
     ///
-    /// Returns [`RestoreFailure::LogMismatch`] unless `state` is the one after the last entry. Otherwise fails like
-    /// [`LogWriter::append`].
+    /// Returns [`RestoreFailure::LogMismatch`] unless `state` is the one after the last entry, and needs no omitted
+    /// entry. Otherwise fails like [`LogWriter::append`].
     pub fn finish(mut self, state: &CoreStartupState) -> Result<(), RestoreFailure> {
-        if state.last_entry() != self.last_entry || self.logs.len() != self.targets.len() {
+        if state.last_entry() != self.last_entry
+            || self.logs.len() != self.targets.len()
+            || state.compute_log_pins().first_needed_index() < self.first_index
+        {
             return Err(RestoreFailure::LogMismatch);
         }
         self.flush()?;

@@ -33,7 +33,7 @@ use sequor_state::{
     feature_level::supported_feature_level,
     state_machine::StateMachine,
 };
-use sequor_wal::{CheckpointError, Entry, EntryId, OpenError, ReadError, SyncError};
+use sequor_wal::{CheckpointError, Entry, EntryId, Index, OpenError, ReadError, SyncError};
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
@@ -71,6 +71,8 @@ pub struct RestoreSource<I> {
     pub checkpoints: Vec<CoreStartupState>,
     /// The id of the entry before the first of `entries`.
     pub prev_entry: EntryId,
+    /// The new log omits the entries before this index, which is at most [`RestoreSource::first_needed_index`].
+    pub first_copied_index: Index,
     /// The metadata, if the source is a backup. For several backups, it is that of the newest.
     pub backup: Option<BackupMetadata>,
     /// The log.
@@ -173,30 +175,15 @@ impl<E: From<RestoreFailure>, I: Iterator<Item = Result<Entry, E>>> RestoreSourc
     ///
     /// Returns the error of the source's log, or a [`RestoreFailure`]. The targets then have partial data.
     pub fn restore(
-        self,
+        mut self,
         options: &RestoreOptions,
         members: Vec<Member>,
         targets: &[RestoreTarget],
     ) -> Result<RestoreReport, E> {
-        let start = self.newest_checkpoint_before(options.until)?.clone();
-        let Self { mut checkpoints, prev_entry, backup, entries } = self;
         let mut unmatched: Vec<_> =
-            checkpoints.iter().map(|it| (it.last_entry(), it.state().hash())).collect();
-        let mut restore = Restore {
-            options,
-            backup,
-            source: AppliedState::new(start, prev_entry.index + 1, supported_feature_level()),
-            newest_checkpoint: checkpoints.pop(),
-            after_point: None,
-            time_search: match options.until {
-                Some(RestorePoint::Time(target_ms)) => Some(TimeSearch::new(target_ms, backup)),
-                _ => None,
-            },
-            deferred_counters: DeferredCounters::default(),
-            sequence_rates: SequenceRates::default(),
-            writer: LogWriter::new(prev_entry, targets),
-        };
-        drop(checkpoints);
+            self.checkpoints.iter().map(|it| (it.last_entry(), it.state().hash())).collect();
+        let mut restore = self.start_restore(options, targets)?;
+        let Self { prev_entry, backup, entries, .. } = self;
         restore.check_clock()?;
 
         let mut last = prev_entry;
@@ -215,6 +202,50 @@ impl<E: From<RestoreFailure>, I: Iterator<Item = Result<Entry, E>>> RestoreSourc
             return Err(RestoreFailure::LogMismatch.into());
         }
         Ok(restore.finish(members)?)
+    }
+
+    /// Replays the log up to `point`, and returns the first entry that the state there needs. The old cluster still had
+    /// all entries from that one on. Blocks on disk I/O.
+    ///
+    /// # Errors
+    ///
+    /// Returns the error of the source's log, or a [`RestoreFailure`] if the replay cannot reach `point`.
+    pub fn first_needed_index(mut self, point: RestorePoint) -> Result<Index, E> {
+        let options = RestoreOptions { until: Some(point), kept_namespaces: Vec::new(), now_ms: 0 };
+        let mut restore = self.start_restore(&options, &[])?;
+        let mut last = self.prev_entry;
+        for entry in self.entries {
+            let entry = entry?;
+            if restore.find_cut(&entry)?.is_some() {
+                break;
+            }
+            restore.advance_source(&entry)?;
+            last = last.successor(&entry);
+        }
+        Ok(restore.source.to_startup_state(last).compute_log_pins().first_needed_index())
+    }
+
+    /// Takes the checkpoints, and drops those that the restore does not need.
+    fn start_restore<'a>(
+        &mut self,
+        options: &'a RestoreOptions,
+        targets: &'a [RestoreTarget],
+    ) -> Result<Restore<'a>, RestoreFailure> {
+        let start = self.newest_checkpoint_before(options.until)?.clone();
+        Ok(Restore {
+            options,
+            backup: self.backup,
+            sequence_rates: SequenceRates::new(start.state()),
+            source: AppliedState::new(start, self.prev_entry.index + 1, supported_feature_level()),
+            newest_checkpoint: std::mem::take(&mut self.checkpoints).pop(),
+            after_point: None,
+            time_search: match options.until {
+                Some(RestorePoint::Time(target_ms)) => Some(TimeSearch::new(target_ms, self.backup)),
+                _ => None,
+            },
+            deferred_counters: DeferredCounters::default(),
+            writer: LogWriter::new(self.prev_entry, targets).omitting_before(self.first_copied_index),
+        })
     }
 
     fn newest_checkpoint_before(
@@ -254,26 +285,36 @@ struct Restore<'a> {
 
 impl Restore<'_> {
     fn push(&mut self, entry: &Entry) -> Result<(), RestoreFailure> {
-        let mut can_be_point = entry.index > self.source.applied_index();
-        if let Ok(effects) = EntryEffectIter::from_entry_data(entry.data.clone()) {
-            if let Some(search) = &mut self.time_search {
-                can_be_point &= search.observe(effects.header.wall_ms, effects.header.log_time_ms)?;
-            }
-            self.sequence_rates.observe(effects, self.source.machine());
-        }
-
-        if self.after_point.is_some() {
-            self.keep_irreversible_writes(&decode_effects(entry)?)?;
-        } else if let Some(point) = self.options.until.filter(|_| can_be_point)
-            && let Some(cut) = point.cut_entry(entry)?
-        {
+        if let Some(cut) = self.find_cut(entry)? {
             self.stop_at(cut)?;
+        } else if self.after_point.is_some() {
+            self.keep_irreversible_writes(&decode_effects(entry)?)?;
         } else {
             self.writer.append(entry.clone())?;
         }
+        self.advance_source(entry)
+    }
 
+    /// Divides the next entry if it has the point. The search for a time must also see the entries after the point.
+    fn find_cut(&mut self, entry: &Entry) -> Result<Option<EntryCut>, RestoreFailure> {
+        let mut can_be_point = self.after_point.is_none() && entry.index > self.source.applied_index();
+        if let Some(search) = &mut self.time_search
+            && let Ok(effects) = EntryEffectIter::from_entry_data(entry.data.clone())
+        {
+            can_be_point &= search.observe(effects.header.wall_ms, effects.header.log_time_ms)?;
+        }
+        let Some(point) = self.options.until.filter(|_| can_be_point) else { return Ok(None) };
+        Ok(point.cut_entry(entry)?)
+    }
+
+    /// Counts the ids of the next entry, and applies it to the old cluster's state unless that includes it.
+    fn advance_source(&mut self, entry: &Entry) -> Result<(), RestoreFailure> {
+        let rates = &mut self.sequence_rates;
         if entry.index > self.source.applied_index() {
-            self.source.apply(entry, None, |_, _| {})?;
+            self.source.apply(entry, None, |effect, state| rates.observe(effect, state.log_time_ms()))?;
+        } else if let Ok(effects) = EntryEffectIter::from_entry_data(entry.data.clone()) {
+            let log_time_ms = effects.header.log_time_ms;
+            effects.map_while(Result::ok).for_each(|effect| rates.observe(&effect, log_time_ms));
         }
         Ok(())
     }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use sequor_protocol::stored::{Counter, StoredValue as _, kinds};
 use sequor_state::{
-    entry_effects::{Commit, EntryEffect, EntryEffectIter},
+    entry_effects::{Commit, EntryEffect},
     keys::kv::KeyWrite,
     state_machine::StateMachine,
 };
@@ -30,28 +30,34 @@ pub struct SequenceRates {
     /// The log time between the first and the last entry, in milliseconds.
     pub period_ms: u64,
     start_ms: Option<u64>,
+    /// The next id at the checkpoint, for each counter that the log has not written yet.
+    unwritten_counters: BTreeMap<Bytes, u64>,
     by_counter: BTreeMap<Bytes, SequenceRate>,
 }
 
 impl SequenceRates {
+    /// Starts with the state before the first entry, or a later one.
+    pub(super) fn new(checkpoint: &StateMachine) -> Self {
+        let keys = checkpoint.keys_of_kind(kinds::ID_COUNTER);
+        let counters = keys.filter_map(|key| checkpoint.inline_value(&key).map(|Counter(next)| (key, next)));
+        Self { unwritten_counters: counters.collect(), ..Self::default() }
+    }
+
     /// Returns the name and the rate of each sequence that has advanced.
     pub fn advanced(&self) -> impl Iterator<Item = (&str, SequenceRate)> {
         let advanced = self.by_counter.iter().filter(|(_, rate)| rate.total_ids > 0);
         advanced.filter_map(|(key, rate)| Some((kinds::ID_COUNTER.parse(key)?.0, *rate)))
     }
 
-    /// Counts the next entry. `state` is the one before that entry, or a later one.
-    pub(super) fn observe(&mut self, effects: EntryEffectIter, state: &StateMachine) {
-        let now_ms = effects.header.log_time_ms;
-        self.period_ms = now_ms.saturating_sub(*self.start_ms.get_or_insert(now_ms));
-        for effect in effects.map_while(Result::ok) {
-            if let EntryEffect::Commit(commit) = effect {
-                self.count_commit(&commit.op, state);
-            }
+    /// Counts the next effect, whose entry has this log time.
+    pub(super) fn observe(&mut self, effect: &EntryEffect, log_time_ms: u64) {
+        self.period_ms = log_time_ms.saturating_sub(*self.start_ms.get_or_insert(log_time_ms));
+        if let EntryEffect::Commit(commit) = effect {
+            self.count_commit(&commit.op);
         }
     }
 
-    fn count_commit(&mut self, commit: &Commit, state: &StateMachine) {
+    fn count_commit(&mut self, commit: &Commit) {
         let mut unread = &commit.concatenated_values[..];
         for write in &commit.key_writes {
             let value = unread.split_off(..write.value_bytes()).unwrap_or_default();
@@ -60,7 +66,7 @@ impl SequenceRates {
                 && let Ok(Counter(next_id)) = Counter::from_bytes(value)
             {
                 let rate = self.by_counter.entry(key.clone()).or_insert_with(|| {
-                    let known = state.inline_value(key).map_or(next_id, |Counter(known)| known);
+                    let known = self.unwritten_counters.remove(key).unwrap_or(next_id);
                     SequenceRate { next_id: if *version == 1 { 1 } else { known }, ..SequenceRate::default() }
                 });
                 rate.advance(next_id, self.period_ms / HOUR_MS);
