@@ -158,6 +158,33 @@ fn idempotency_key_returns_one_range_for_a_day_and_is_then_deleted() {
 }
 
 #[test]
+fn daily_limit_rejects_only_the_new_idempotency_keys_of_its_sequence() {
+    simulate(1, 1, async |cluster| {
+        let client = cluster.client().await.unwrap();
+        let ids = client.ids("order");
+        let counters = async || {
+            let query = RangeQuery::new(KeyRange::prefix("\0ids\0allocation-bytes\0order"));
+            client.kv().all(query).await.unwrap().page.items
+        };
+        assert_eq!(ids.take_once(1, "a").await.unwrap(), 1..2);
+        // This leaves room for one more key of one byte.
+        client.kv().put(counters().await.remove(0).key, ((64 << 20) - 29).to_string()).await.unwrap();
+        assert_eq!(ids.take_once(1, "b").await.unwrap(), 2..3);
+        assert!(matches!(ids.take_once(1, "c").await, Err(IdSequenceError::TooManyIdempotencyKeys { .. })));
+
+        assert_eq!(ids.take_once(1, "a").await.unwrap(), 1..2);
+        assert_eq!(ids.take(1).await.unwrap(), 3..4);
+        client.ids("user").take_once(1, "c").await.unwrap();
+        for key in ["c", "d"] {
+            sleep(24 * 60 * MINUTE).await;
+            client.end().await.unwrap();
+            ids.take_once(1, key).await.unwrap();
+            assert_eq!(counters().await.len(), 2);
+        }
+    });
+}
+
+#[test]
 fn shared_allocator_does_not_report_an_outage_that_has_ended() {
     for_each_outage(async |cluster, outage, duration| {
         let process = cluster.process();

@@ -197,6 +197,7 @@ impl IdSequenceError {
             | Self::InvalidReservation
             | Self::InvalidIdempotencyKey
             | Self::IdempotencyKeyReused { .. }
+            | Self::TooManyIdempotencyKeys { .. }
             | Self::InvalidMax { .. }
             | Self::NotFound { .. }
             | Self::Exists { .. }

@@ -13,7 +13,7 @@ use crate::{
     protocol::{KeyValue, Op, Rejection, stored::IdSequenceDefinition},
     stored::{
         Counter, ReservedKey, StoredValue as _,
-        ids::{ALLOCATION, RESERVATION, RESERVATION_LEASE, START},
+        ids::{ALLOCATION, ALLOCATION_BYTES, RESERVATION, RESERVATION_LEASE, START},
         kinds::{ID_COUNTER, ID_DEFINITION, ID_RESUMED},
     },
 };
@@ -273,7 +273,7 @@ impl IdSequence {
 
     /// Extends a transaction, so that it deletes the reservations and the idempotency keys.
     fn discard_ranges(&self, transaction: Transaction) -> Transaction {
-        let deletes = [RESERVATION, RESERVATION_LEASE, ALLOCATION]
+        let deletes = [RESERVATION, RESERVATION_LEASE, ALLOCATION, ALLOCATION_BYTES]
             .map(|kind| Op::delete(kind.range_for_name(&self.name)));
         deletes.into_iter().fold(transaction, Transaction::then)
     }

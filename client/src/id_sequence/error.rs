@@ -5,7 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use thiserror::Error;
 
-use super::{IDS_PER_RANGE_MAX, admin::ID_MAX};
+use super::{IDS_PER_RANGE_MAX, admin::ID_MAX, idempotency::DAILY_KEY_BYTES_MAX};
 use crate::{
     error::CallError,
     keys::kv::KvError,
@@ -73,6 +73,17 @@ pub enum IdSequenceError {
         first_count: u64,
         /// The number of ids in this request.
         count: u64,
+    },
+    /// The sequence has stored 64 MiB of idempotency keys since midnight UTC. Nothing was allocated, and the stored
+    /// keys still return their ranges.
+    #[error(
+        "the id sequence {name} has reached its limit of {} MiB of new idempotency keys per day. Allocate without a \
+         key, or retry after midnight UTC",
+        DAILY_KEY_BYTES_MAX >> 20
+    )]
+    TooManyIdempotencyKeys {
+        /// The name of the sequence.
+        name: String,
     },
     /// The cluster was restored or has lost commits, and no operator has [resumed](crate::recovery) the sequence.
     /// Nothing was changed.

@@ -13,6 +13,8 @@ pub(crate) const RESERVATION: KeyKind = kinds::ID_RESERVATION;
 pub(crate) const RESERVATION_LEASE: KeyKind = Namespace::IDS.kind("reservation-lease");
 /// A [`StoredAllocation`]. The suffix is the number of the day since the Unix epoch, and the idempotency key.
 pub(crate) const ALLOCATION: KeyKind = kinds::ID_ALLOCATION;
+/// A [`Counter`](super::Counter) with the size of one day's allocations in bytes. The suffix is the number of the day.
+pub(crate) const ALLOCATION_BYTES: KeyKind = Namespace::IDS.kind("allocation-bytes");
 
 /// The range of ids that was allocated with an idempotency key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

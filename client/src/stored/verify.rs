@@ -18,6 +18,7 @@ pub const STORED_TYPES: &[StoredType] = &[
     StoredType::new::<Counter>(kinds::ID_COUNTER),
     StoredType::new::<IdSequenceDefinition>(kinds::ID_DEFINITION),
     StoredType::new::<ids::StoredAllocation>(ids::ALLOCATION),
+    StoredType::new::<Counter>(ids::ALLOCATION_BYTES),
     StoredType::new::<Counter>(ids::START),
     StoredType::new::<ids::StoredReservation>(ids::RESERVATION),
     StoredType::new::<Counter>(kinds::ID_RESUMED),

@@ -75,6 +75,7 @@ impl HasExitCode for IdSequenceError {
             | Self::Paused { .. }
             | Self::SkipExceedsMax { .. }
             | Self::IdempotencyKeyReused { .. }
+            | Self::TooManyIdempotencyKeys { .. }
             | Self::InvalidMax { .. }
             | Self::NotFound { .. }
             | Self::Exists { .. }

@@ -77,6 +77,7 @@ fn to_http_error(error: &IdSequenceError) -> HttpError {
         | IdSequenceError::InvalidIdempotencyKey => HttpError::malformed(text),
         IdSequenceError::NotFound { .. } => HttpError::new(404, text),
         IdSequenceError::IdempotencyKeyReused { .. } => HttpError::new(422, text),
+        IdSequenceError::TooManyIdempotencyKeys { .. } => HttpError::new(429, text),
         IdSequenceError::Kv(error) => match error.rejection() {
             Some(rejection) => {
                 HttpError::from_permission_denied(rejection).unwrap_or_else(|| HttpError::conflict(text))
