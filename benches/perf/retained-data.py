@@ -27,6 +27,8 @@ def append_and_measure(cluster, size, batch, mib):
     require(appender.wait(TIMEOUT_S) == 0, "the append has failed")
 
     # A broker writes a checkpoint when it shuts down.
+    cluster.running[BROKER].terminate()
+    cluster.running[BROKER].wait(TIMEOUT_S)
     cluster.restart(BROKER)
     cluster.wait_until_caught_up(cluster.brokers)
     checkpoint = max(cluster.directory.glob(f"cluster/{BROKER}/checkpoint-*[0-9]")).stat().st_size

@@ -5,7 +5,8 @@ use sequor_client::{
     Record, Transaction,
     protocol::{
         BrokerId, Epoch, GetEndRequest, Offset, OffsetSpec, Op, ProducerId, RecordFilter, Rejection,
-        RemovalId, Response, RetainRequest, Sequence, TopicError, TopicRetention, limits::COUNTED_TOPICS_MAX,
+        RemovalId, Response, RetainRequest, Sequence, SnapshotProgress, TopicError, TopicRetention,
+        limits::COUNTED_TOPICS_MAX,
     },
 };
 
@@ -296,7 +297,7 @@ fn relocation_follows_a_backup_instead_of_taking_the_last_free_space() {
         workload.copied_and_freed_bytes().0
     };
 
-    assert_eq!(copied_with(1, 25 * MIB), 0);
+    assert!(copied_with(1, 25 * MIB) < 1000, "only no-op entries are written");
     assert!((MIB..8 * MIB).contains(&copied_with(middle, 25 * MIB)));
     assert!(copied_with(middle, 10 * MIB) > 8 * MIB, "appends outrank the backup");
 }
@@ -308,11 +309,8 @@ fn leader_reclaims_its_window_for_a_member_whose_snapshot_does_not_fit() {
     let now = workload.cluster.now;
     let leader = workload.cluster.core(1);
     leader.handle_snapshot_request(now, BrokerId(3), None);
-    leader.handle_snapshot_report(
-        now,
-        BrokerId(3),
-        SnapshotReport { is_disk_full: true, ..SnapshotReport::default() },
-    );
+    let progress = SnapshotProgress { is_disk_full: true, ..SnapshotProgress::default() };
+    leader.handle_snapshot_report(now, BrokerId(3), SnapshotReport { progress, ..SnapshotReport::default() });
 
     workload.run_ticks(300);
     assert!(workload.copied_and_freed_bytes().1 > 16 * MIB);

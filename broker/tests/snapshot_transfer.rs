@@ -56,8 +56,7 @@ fn transfer_survives_trims_and_crashes_and_needs_no_second_snapshot() {
         assert!(snapshot_install::is_log_discarded(&*disk).unwrap());
         let gap = receiver.missing_entries();
         let progress = receiver.progress();
-        let report =
-            SnapshotReport { source_broker: Some(BrokerId(1)), next_index, progress, is_disk_full: false };
+        let report = SnapshotReport { source_broker: Some(BrokerId(1)), next_index, progress };
         cluster.core(1).handle_snapshot_report(now, RECEIVER, report);
         let Response::ListMembers(list) = cluster.call(ListMembersRequest.into()) else {
             panic!("no members")

@@ -277,7 +277,11 @@ fn members() -> ListMembersResponse {
         role: MemberRole::Learner,
         replaces: Some(BrokerId(3)),
         lag: Some(17),
-        snapshot: Some(sequor_client::protocol::SnapshotProgress { received_bytes: 3 << 20, percent: 40 }),
+        snapshot: Some(sequor_client::protocol::SnapshotProgress {
+            received_bytes: 3 << 20,
+            percent: 40,
+            is_disk_full: false,
+        }),
     };
 
     let genesis = EncodedInitialConfig {

@@ -122,7 +122,6 @@ impl SimWorld {
         let gap = receiver.missing_entries();
         let next_index = gap.prev_entry.index + 1;
         let report = SnapshotReport {
-            is_disk_full: false,
             source_broker: Some(BrokerId(source)),
             next_index,
             progress: receiver.progress(),

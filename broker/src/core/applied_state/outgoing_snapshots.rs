@@ -30,8 +30,6 @@ pub struct SnapshotReport {
     pub next_index: Index,
     /// How much the receiver has stored.
     pub progress: SnapshotProgress,
-    /// Whether the snapshot did not fit on the receiver's disk. It then waits for a smaller one.
-    pub is_disk_full: bool,
 }
 
 /// The transfers in progress, by receiver.
@@ -74,12 +72,6 @@ impl BrokerCore {
 
     /// Records the progress of a peer that is fetching a snapshot from this broker or from another one.
     pub fn handle_snapshot_report(&mut self, now: MonotonicTime, peer: BrokerId, report: SnapshotReport) {
-        if report.is_disk_full {
-            self.outgoing_snapshots.remove(&peer);
-            self.release_log_hold(TransferId::Snapshot(peer));
-            self.replica.receiver_lacks_space_until = now + REPORT_TIMEOUT_US;
-            return;
-        }
         if !self.is_leader() && report.source_broker != Some(self.settings.broker) {
             return;
         }
@@ -92,7 +84,12 @@ impl BrokerCore {
             transfer.next_index = report.next_index;
         }
         let next_index = transfer.next_index;
-        self.hold_log_for_transfer(now, TransferId::Snapshot(peer), next_index);
+        if report.progress.is_disk_full {
+            self.release_log_hold(TransferId::Snapshot(peer));
+            self.replica.receiver_lacks_space_until = now + REPORT_TIMEOUT_US;
+        } else {
+            self.hold_log_for_transfer(now, TransferId::Snapshot(peer), next_index);
+        }
     }
 
     /// Advances the holds of the followers that are catching up, and releases those that are no longer needed.

@@ -107,7 +107,7 @@ impl SnapshotReceiver {
     pub fn progress(&self) -> SnapshotProgress {
         let before = self.log.first_index() - 1;
         let percent = 100 * (self.log.last_index() - before) / (self.last_expected_entry.index - before);
-        SnapshotProgress { received_bytes: self.received_bytes, percent: percent as u8 }
+        SnapshotProgress { received_bytes: self.received_bytes, percent: percent as u8, is_disk_full: false }
     }
 
     /// Appends the next entries to the new log. Blocks on disk I/O.

@@ -5,7 +5,7 @@
 
 use std::{collections::BTreeMap, io};
 
-use sequor_protocol::BrokerId;
+use sequor_protocol::{BrokerId, SnapshotProgress};
 use sequor_wal::{Disk, EntryId, Index, MissingEntryRange, RepairError, SyncError, snapshot_install};
 use thiserror::Error;
 use tokio::time::{Instant, sleep};
@@ -254,9 +254,10 @@ impl Repairer {
                     "the snapshot does not fit on this broker's disk, so the leader now reclaims its garbage. If this \
                      recurs, enlarge the disk, or retain less data"
                 );
+                let progress = SnapshotProgress { is_disk_full: true, ..SnapshotProgress::default() };
                 self.broker
                     .snapshot_report
-                    .set(Some(SnapshotReport { is_disk_full: true, ..SnapshotReport::default() }));
+                    .set(Some(SnapshotReport { progress, ..SnapshotReport::default() }));
                 sleep(SNAPSHOT_DISK_FULL_BACKOFF).await;
                 self.broker.snapshot_report.set(None);
                 step = SnapshotInstallStep::Unusable("its snapshot did not fit on the disk".into());
@@ -324,12 +325,8 @@ impl Repairer {
         while let SnapshotInstallStep::Receive(receiver) = step {
             let MissingEntryRange { prev_entry, last_entry } = receiver.missing_entries();
             let progress = receiver.progress();
-            let report = SnapshotReport {
-                source_broker: Some(peer),
-                next_index: prev_entry.index + 1,
-                progress,
-                is_disk_full: false,
-            };
+            let report =
+                SnapshotReport { source_broker: Some(peer), next_index: prev_entry.index + 1, progress };
             self.broker.snapshot_report.set(Some(report));
             if !entries.is_empty() {
                 retries.report_snapshot_progress(peer, progress);

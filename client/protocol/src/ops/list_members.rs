@@ -60,10 +60,15 @@ pub struct SnapshotProgress {
     pub received_bytes: u64,
     /// Share of the snapshot's entries that are stored, from 0 to 100.
     pub percent: u8,
+    /// Whether the snapshot did not fit on the broker's disk. The broker then waits for a smaller one.
+    pub is_disk_full: bool,
 }
 
 impl fmt::Display for SnapshotProgress {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if self.is_disk_full {
+            return f.write_str("too large for its disk");
+        }
         write!(f, "{}%, {} MiB", self.percent, self.received_bytes >> 20)
     }
 }

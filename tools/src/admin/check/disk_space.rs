@@ -142,7 +142,8 @@ pub(super) async fn describe_usage(
         REMOVE_RECORDS_ADVICE
     };
     let message = format!("broker {id} {}. It has {}", describe_space(space), parts.join(", "));
-    Some(Finding::new(Severity::Ok, message, advice))
+    let level = if space.pressure == SpacePressure::Full { Severity::Warning } else { Severity::Ok };
+    Some(Finding::new(level, message, advice))
 }
 
 fn room_bytes(space: SpaceStatus) -> u64 {

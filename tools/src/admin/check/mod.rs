@@ -342,7 +342,11 @@ fn check_brokers(rows: &[BrokerStatusRow]) -> Vec<Finding> {
     for row in rows.iter().filter(|row| !row.reachable && Some(row.id) != unreachable_leader) {
         if let Some(progress) = row.snapshot {
             let message = format!("broker {} is receiving a snapshot ({progress})", row.id);
-            let advice = "it does not vote until the transfer is complete, so keep the other brokers running";
+            let advice = if progress.is_disk_full {
+                "the leader reclaims its garbage. If this lasts, enlarge the volume, or retain less data"
+            } else {
+                "it does not vote until the transfer is complete, so keep the other brokers running"
+            };
             findings.push(Finding::new(Severity::Warning, message, advice));
             continue;
         }
