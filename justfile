@@ -54,11 +54,10 @@ manifests:
     GOBIN=$PWD/target/tools/bin go install github.com/rhysd/actionlint/cmd/actionlint@v1.7.12
     target/tools/bin/actionlint .github/workflows/*.yml
 
-# Run Clippy, also on the build without the optional commands
+# Run Clippy
 [group('lint')]
 clippy:
     cargo clippy --locked --workspace --all-targets -- -D warnings
-    cargo clippy --locked --workspace -- -D warnings
 
 # Build the API documentation, and check that the client's has no wire types
 [group('lint')]
@@ -181,9 +180,10 @@ networks: build
 disks *arguments: build
     target/tools/bin/python benches/system/disks/run.py {{ arguments }} {{ programs }}
 
-# Compile the broker alone, the micro-benchmarks, the cores without I/O, a downstream crate, and the peers' driver
+# Compile the default commands, the broker, micro-benchmarks, cores without I/O, a downstream crate, the peers' driver
 [group('slow')]
 other-builds:
+    cargo clippy --locked --workspace -- -D warnings
     cargo check --locked -p sequor-broker
     cargo clippy --locked -p sequor-lab --features micro --bench micro -- -D warnings
     cargo check --locked -p sequor-sim --no-default-features
