@@ -66,12 +66,15 @@ fn missing_does_not_repeat_removed_lines_after_an_older_record_of_another_topic(
 }
 
 #[test]
-fn missing_does_not_repeat_the_lines_of_a_deleted_topic() {
+fn missing_refuses_to_repeat_the_lines_of_a_deleted_topic() {
     let cluster = Cluster::start_single();
     run(&cluster, "append --producer p --topic t", "1\n2\n");
     run(&cluster, "topic delete t --yes", "");
     run(&cluster, "append --producer p --topic t --continue", "3\n");
-    run(&cluster, "append --producer p --topic t --missing", "1\n2\n3\n4\n");
+    let missing = ["append", "--producer", "p", "--topic", "t", "--missing"];
+    let (code, _, stderr) = cluster.run_with_input(&missing, b"1\n2\n3\n4\n");
+    assert!(code == 3 && stderr.contains("in a deleted topic"), "{stderr}");
+    run(&cluster, "append --producer new --topic t", "4\n");
     assert_eq!(run(&cluster, "tail --topic t", ""), "3\n4\n");
 }
 
@@ -98,4 +101,17 @@ fn missing_refuses_a_topic_in_which_the_records_are_not_counted() {
     assert!(code == 3 && stderr.contains("append the rest with a new producer"), "{stderr}");
     run(&cluster, "append --producer new --topic t16", "2\n");
     assert_eq!(run(&cluster, "tail --topic t16", ""), "1\n2\n");
+}
+
+#[test]
+fn missing_refuses_a_trimmed_topic_whose_producer_has_written_another_one() {
+    let cluster = Cluster::start_single();
+    let lines =
+        |numbers: std::ops::Range<u32>| numbers.map(|number| number.to_string() + "\n").collect::<String>();
+    run(&cluster, "append --producer p --topic other", "x\n");
+    run(&cluster, "append --producer p --topic t --continue --batch 1", &lines(1..21));
+    run(&cluster, "topic trim t --before 20", "");
+    let missing = ["append", "--producer", "p", "--topic", "t", "--missing"];
+    let (code, _, stderr) = cluster.run_with_input(&missing, lines(0..22).as_bytes());
+    assert!(code == 3 && stderr.contains("were trimmed, or are in another topic"), "{stderr}");
 }

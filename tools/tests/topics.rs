@@ -44,7 +44,7 @@ fn commands_write_read_consume_and_manage_a_topic() {
         &cluster,
         ("append --topic other --producer import --missing", "a\nb\nc\n"),
         3,
-        "has the topic orders",
+        "are in another topic",
     );
     assert_fails(
         &cluster,

@@ -86,6 +86,12 @@ pub(super) async fn check_input_and_open_producer<R: AsyncBufRead + Unpin>(
 
     if let Some(mut written_records) = checker.written_records {
         let trimmed = written_records.trimmed_count(producer.initial_state(), args.topic.as_deref())?;
+        if args.topic.is_some() && trimmed > client.bounds(args.topic.as_deref()).await?.first.0 {
+            return Err(CliExitCode::Precondition.with_message(format!(
+                "nothing was written: the first records of producer {name:?} were in a deleted topic. {}",
+                trimmed_input_hint(record_noun)
+            )));
+        }
         match trimmed {
             0 => written_records.verify_input_overlaps_log(input_records, name).await?,
             _ => written_records.skip_trimmed_input_records(input_records, trimmed, name).await?,
@@ -138,10 +144,12 @@ impl ResumeCheck<'_> {
 
         if let (Some(written), Some(history)) = (&mut self.written_records, &mut self.written_record_reader) {
             written.read_new_records(history, producer_info).await?;
+            let trimmed = written.trimmed_count(producer_info, self.topic)?;
             if written.read_count() > 0 || producer_info.record_counts.is_empty() {
                 return Ok(());
             }
-            if producer_info.aborted_count > 0 || producer_info.in_doubt.is_some() {
+            // Unless the trimmed records have all sequence numbers, their positions in the input are unknown.
+            if trimmed != producer_info.next.0 {
                 return Err(CliExitCode::Precondition.with_message(format!(
                     "nothing was written: all records of producer {:?} were trimmed, or are in another topic. {}",
                     self.producer_name,
