@@ -4,7 +4,8 @@
     benches/perf/retained-data.py OLD NEW      two directories with a release build of `sequor`
 
 Each build runs one broker in TMPDIR, which needs 10 GiB. The costs per TiB are extrapolated from the growth between a
-quarter of the log and all of it. Anonymous memory is sampled after a restart. The replays alternate between the builds.
+quarter of the log and all of it. Anonymous memory is sampled after a restart. The builds take turns to replay that
+quarter.
 """
 import statistics, time
 from subprocess import PIPE
@@ -43,15 +44,16 @@ def replay_seconds(cluster, flags):
 
 def compare(old, new, size, batch, mib):
     print(f"{mib} MiB in records of {size} B, {batch} per batch")
-    for name, cluster in ("old", old), ("new", new):
-        before = append_and_measure(cluster, size, batch, mib // 4)
-        after = append_and_measure(cluster, size, batch, mib * 3 // 4)
-        log, checkpoint, memory = (end - start for start, end in zip(before, after))
-        print(f"  {name}, per TiB: checkpoint {checkpoint / log * MIB:.0f} MiB, memory {memory / log * MIB:.0f} MiB")
+    clusters = {"old": old, "new": new}
+    before = {name: append_and_measure(cluster, size, batch, mib // 4) for name, cluster in clusters.items()}
     for source, flags in ("log", []), ("topic", ["--topic", "data"]):
         ratios = [replay_seconds(old, flags) / replay_seconds(new, flags) for _ in range(REPLAYS)]
         print(f"  replay of the {source}: {statistics.median(ratios):.0%} of the old rate "
               f"({min(ratios):.0%} to {max(ratios):.0%})", flush=True)
+    for name, cluster in clusters.items():
+        after = append_and_measure(cluster, size, batch, mib * 3 // 4)
+        log, checkpoint, memory = (end - start for start, end in zip(before[name], after))
+        print(f"  {name}, per TiB: checkpoint {checkpoint / log * MIB:.0f} MiB, memory {memory / log * MIB:.0f} MiB")
 
 
 def main():

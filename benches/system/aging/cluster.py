@@ -111,13 +111,16 @@ class Machine:
 
 
 class Cluster:
-    """Brokers on their own file systems, and a gateway."""
+    """Brokers on their own file systems, and optionally a gateway."""
 
     def __init__(self, brokers=3, disk_bytes=DISK_BYTES, **settings):
         sequor(f"certs init cluster --brokers {brokers}")
         os.environ["SEQUOR_CONTEXT"] = "cluster/context.toml"
         self.machines = [Machine(number, disk_bytes, settings) for number in range(1, brokers + 1)]
         self.wait_until_caught_up()
+        self.gateway = None
+
+    def start_gateway(self):
         self.gateway = Process("gateway", f"sequor gateway --listen {HTTP_ADDRESS} --kafka-listen {KAFKA_ADDRESS}")
         wait_for("the gateway", lambda: is_listening(KAFKA_ADDRESS))
 

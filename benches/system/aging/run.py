@@ -60,6 +60,7 @@ def run_in_namespaces(arguments):
 
     started = time.monotonic()
     cluster = Cluster(window_bytes=WINDOW_BYTES)
+    cluster.start_gateway()
     workload = Workload(arguments.rate * MIB)
     transactions = Transactions(workload)
     faults = Faults(cluster, workload)

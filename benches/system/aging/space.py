@@ -77,7 +77,7 @@ def ids(cluster, meters, arguments):
         peak_mib = max(peak_mib, *(process_levels(machine.broker)[MEMORY] for machine in cluster.machines))
 
     peak_mib = 0
-    with repeating(sample_memory, 0.02):
+    with repeating(sample_memory, 0.1):
         for start_s in range(0, arguments.seconds, BACKUP_INTERVAL_S):
             seconds = min(BACKUP_INTERVAL_S, arguments.seconds - start_s)
             command = f"sequor-lab ids --context cluster/context.toml --clients 64 --seconds {seconds}"
