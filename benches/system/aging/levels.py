@@ -99,6 +99,8 @@ class Levels:
             DISK: SPACE_AMPLIFICATION * promised_bytes / MIB,
             MEMORY: (retained_revisions * REVISION_MEMORY_BYTES + retained_allocations * ALLOCATION_MEMORY_BYTES) / MIB,
         }
+        # A broker keeps each segment open and mapped.
+        promised |= dict.fromkeys((DESCRIPTORS, MAPPINGS), promised[DISK] * MIB / SEGMENT_BYTES)
         checkpoint = max(map(checkpoint_bytes, self.cluster.machines))
         staged_bytes = self.transactions.staged_bytes_peak
         bound_mib = disk_bound(live_bytes, staged_bytes, checkpoint, is_held=windows < self.faults.held_until) / MIB
