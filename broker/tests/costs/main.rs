@@ -49,7 +49,7 @@ const BASELINES: [Baseline; 5] = [
             messages_from_followers: 2.035,
             log_bytes_per_byte: 4.0,
             peer_bytes_per_byte: 8.416,
-            leader_allocations: 31.22,
+            leader_allocations: 30.22,
             follower_allocations: 14.107,
         },
     },

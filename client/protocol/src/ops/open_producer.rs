@@ -1,6 +1,7 @@
 //! Opening a named producer.
 
 use serde::{Deserialize, Serialize};
+use smallvec::SmallVec;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::Rpc;
@@ -66,7 +67,7 @@ pub struct ProducerInfo {
 ///
 /// Only its first [`COUNTED_TOPICS_MAX`] topics are counted. A name is stored as its 64-bit XXH3 hash.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct TopicRecordCounts(Vec<(u64, u64)>);
+pub struct TopicRecordCounts(SmallVec<[(u64, u64); 1]>);
 
 impl TopicRecordCounts {
     /// Returns the count of a topic or of [`UNNAMED_TOPIC`](crate::UNNAMED_TOPIC), or `None` if it is unknown.
