@@ -9,10 +9,10 @@ use sequor_client::protocol::{
     ListFencesRequest, ListGroupsRequest, ListLeasesRequest, ListMembersRequest, ListProducersRequest,
     ListRetentionRulesRequest, ListTopicsRequest, ListTransactionsRequest, MemberChange, OPERATIONS, Offset,
     Op, OpenSessionRequest, PreviewRetentionRequest, ProducerId, RaiseFeatureLevelRequest, RangeQuery,
-    RangeRequest, Rejection, Request, ResolveRequest, Response, RetainRequest, RetentionScope, RetireRequest,
-    Revision, RevokeRequest, Sequence, SessionPurpose, SetRetentionRuleRequest, StageTarget, StagedAction,
-    SubscribeRequest, TopicChange, TopicRetention, TransactionOwner, TrimRequest, TxnBranch, TxnRequest,
-    WatchQuery,
+    RangeRequest, Rejection, ReleaseRequest, Request, ResolveRequest, Response, RetainRequest,
+    RetentionScope, RetireRequest, Revision, RevokeRequest, Sequence, SessionPurpose,
+    SetRetentionRuleRequest, StageTarget, StagedAction, SubscribeRequest, TopicChange, TopicRetention,
+    TransactionOwner, TrimRequest, TxnBranch, TxnRequest, WatchQuery,
     batch::Record,
     stored::{StoredValue as _, kinds},
 };
@@ -55,10 +55,13 @@ fn requests_with_rules(producer: ProducerId) -> Vec<(Request, &'static str)> {
     let change = ChangeMemberRequest { member: BrokerId(9), change: MemberChange::TransferLeadership };
     vec![
         (open_request("billing/eu"), "append producer:billing/eu"),
-        (append_request(producer, 0, "x"), "append producer:billing/*"),
+        (append_request(producer, 0, "x"), "append producer:billing/*, append log"),
         (ResolveRequest { producer, epoch, sequence, abort: false }.into(), "append producer:billing/*"),
         (AnnotateRequest { producer, note: "note".into() }.into(), "append producer:billing/*"),
-        (RetireRequest { producer, epoch: Epoch(7), delete: false }.into(), "append producer:billing/*"),
+        (
+            RetireRequest { producer, epoch: Epoch(7), delete: false, if_next: None }.into(),
+            "append producer:billing/*",
+        ),
         (ListProducersRequest { from: String::new(), limit: 9 }.into(), "read state"),
         (open_session_request(1), "read log"),
         (KeepAliveRequest { sessions: vec![producer] }.into(), "append producer:billing/*"),
@@ -72,7 +75,7 @@ fn requests_with_rules(producer: ProducerId) -> Vec<(Request, &'static str)> {
         (WatchQuery::new(keys()).into(), "read keys:"),
         (RetainRequest { oldest: None, history_ms: Some(1000), history_bytes: None }.into(), "admin"),
         (RetainRequest { oldest: None, history_ms: None, history_bytes: Some(1 << 20) }.into(), "admin"),
-        (ListFencesRequest { from: None, limit: 9 }.into(), "read log"),
+        (ListFencesRequest { from: None, limit: 9 }.into(), "read state"),
         (SubscribeRequest::all(Offset(0)).into(), "read log"),
         (GetEndRequest::current().into(), "read log"),
         (TrimRequest { before: Offset(0), reclaim_now: false }.into(), "admin"),
@@ -92,7 +95,10 @@ fn requests_with_rules(producer: ProducerId) -> Vec<(Request, &'static str)> {
         ),
         (ListTopicsRequest { from: String::new(), limit: 9 }.into(), "read state"),
         (RaiseFeatureLevelRequest { level: 1 }.into(), "admin"),
-        (stage_request(StageTarget::Continue, producer, 1, &[Record::new("x")]), "append producer:billing/*"),
+        (
+            stage_request(StageTarget::Continue, producer, 1, &[Record::new("x")]),
+            "append producer:billing/*, append log",
+        ),
         (ListTransactionsRequest::first_page().into(), "read state"),
         (
             SetRetentionRuleRequest {
@@ -106,6 +112,7 @@ fn requests_with_rules(producer: ProducerId) -> Vec<(Request, &'static str)> {
         (ListRetentionRulesRequest.into(), "read state"),
         (preview_request(RetentionScope::Prefix("a".into())), "read state"),
         (preview_request(RetentionScope::Topic("orders".into())), "manage topic:orders"),
+        (ReleaseRequest { principal: "gone".into(), deletes_producers: false, from: None }.into(), "admin"),
     ]
 }
 
@@ -143,23 +150,21 @@ fn every_operation_requires_an_acl_rule_except_for_the_administrator() {
     let all: Vec<_> = OPERATIONS.iter().map(|(name, _)| *name).collect();
     assert_eq!(names, all, "this test must cover every operation");
 
-    let mut number = 50;
-    let mut change = |cluster: &mut ManualCluster, op| {
-        number += 1;
-        let changed = response_to(cluster, ClientId::default(), txn_request(number, vec![op]));
+    let change = |cluster: &mut ManualCluster, op: Op| {
+        let request = cluster.idempotent_txn_request(sequor_client::Transaction::new().then(op));
+        let changed = response_to(cluster, ClientId::default(), request);
         assert!(matches!(changed, Some(Response::Txn(_))), "{changed:?}");
     };
 
     // `unrestricted` requests are allowed for every client; `need_any_rule` requests require at least one ACL rule.
     let unrestricted = ["GetStatus", "ListMembers"];
-    let need_any_rule = ["OpenSession", "ListFences", "GetEnd"];
+    let need_any_rule = ["OpenSession", "GetEnd"];
     let cases = clients
         .into_iter()
         .flat_map(|client| requests_with_rules(producer).into_iter().map(move |one| (client, one)));
 
     for (client, (request, rule)) in cases {
         let name = request.name();
-        let rule: AclRule = rule.parse().unwrap();
         let send_as = |cluster: &mut ManualCluster, client| response_to(cluster, client, request.clone());
         let is_unrestricted = unrestricted.contains(&name);
         assert_eq!(is_rejected(&send_as(&mut cluster, client)), !is_unrestricted, "{name} without a rule");
@@ -169,7 +174,9 @@ fn every_operation_requires_an_acl_rule_except_for_the_administrator() {
         let is_allowed = is_unrestricted || need_any_rule.contains(&name);
         assert_eq!(is_rejected(&send_as(&mut cluster, client)), !is_allowed, "{name} with another rule");
 
-        change(&mut cluster, Op::put(rule.storage_key(CLIENT), ""));
+        for rule in rule.split(", ") {
+            change(&mut cluster, Op::put(rule.parse::<AclRule>().unwrap().storage_key(CLIENT), ""));
+        }
         let allowed = send_as(&mut cluster, client);
         assert!(!is_rejected(&allowed), "{name} with `{rule}`: {allowed:?}");
         let is_unknown = matches!(allowed, Some(Response::Rejected(Rejection::Unsupported { .. })));
@@ -196,7 +203,12 @@ fn client_without_rules_cannot_write_entries_or_renew_leases() {
     let mut cluster = ManualCluster::with_leader();
     let client = cluster.core(1).register_client(CLIENT, None).unwrap();
     let rejected = cluster.call_as(client, txn_request(1, Vec::new()));
-    assert!(is_rejected(&Some(rejected.clone())), "a transaction that touches nothing: {rejected:?}");
+    let has_no_rules = Response::Rejected(Rejection::PermissionDenied {
+        client: CLIENT.into(),
+        missing_rule: String::new(),
+    });
+    assert_eq!(rejected, has_no_rules, "a transaction that touches nothing");
+    assert_eq!(cluster.call_as(client, open_session_request(1)), has_no_rules);
 
     grant_rule(&mut cluster, 2, "lock deploy");
     let Response::OpenSession(own) = cluster.call_as(client, open_session_request(1)) else {
@@ -214,17 +226,6 @@ fn client_without_rules_cannot_write_entries_or_renew_leases() {
         !is_rejected(&Some(cluster.call_as(client, RevokeRequest { session: own.id }.into()))),
         "the client may still revoke its own session"
     );
-}
-
-#[test]
-fn read_only_client_cannot_write_fence_reports() {
-    let mut cluster = ManualCluster::with_leader();
-    let client = cluster.core(1).register_client(CLIENT, None).unwrap();
-    let note = |number| txn_request(number, vec![Op::put(&b"\0fence\0removal\0last\0"[..], "a note")]);
-    grant_rule(&mut cluster, 1, "read log");
-    assert!(is_rejected(&Some(cluster.call_as(client, note(2)))));
-    grant_rule(&mut cluster, 3, "lock deploy");
-    assert!(!is_rejected(&Some(cluster.call_as(client, note(4)))));
 }
 
 #[test]
@@ -383,7 +384,7 @@ fn requests_of_a_disconnected_client_are_rejected() {
 }
 
 #[test]
-fn a_session_belongs_to_the_certificate_that_opened_it() {
+fn a_session_belongs_to_the_principal_that_opened_it() {
     let mut cluster = ManualCluster::with_leader();
     let [one, other] = ["billing", "shipping"].map(|name| {
         let rule: AclRule = "append log".parse().unwrap();
@@ -408,21 +409,12 @@ fn a_session_belongs_to_the_certificate_that_opened_it() {
         assert!(is_rejected(&Some(cluster.call_as(other, request.clone()))), "{}", request.name());
         assert!(!is_rejected(&Some(cluster.call_as(one, request))));
     }
-
-    // All clients of one gateway may renew the sessions that it has opened, because etcd's leases have no owner.
-    let [one, other] =
-        ["billing", "shipping"].map(|name| cluster.core(1).register_client("admin", Some(name)).unwrap());
-    let shared = match cluster.call_as(one, open_session_request(6)) {
-        Response::OpenSession(producer) => producer.id,
-        rejected => panic!("{rejected:?}"),
-    };
-    assert!(!is_rejected(&Some(cluster.call_as(other, KeepAliveRequest { sessions: vec![shared] }.into()))));
 }
 
 /// Returns the audit log as principal, action and object.
 fn read_audit_log(cluster: &mut ManualCluster) -> Vec<[String; 3]> {
     let mut all = Vec::new();
-    let mut next = Some(RangeQuery::new(kinds::AUDIT_ENTRY.all_keys()));
+    let mut next = Some(RangeQuery::new(kinds::AUDIT_ENTRY.namespace().all_keys()));
     while let Some(query) = next {
         let request = RangeRequest { query: query.clone(), history: false };
         let Response::Range(page) = cluster.call(request.into()) else {
@@ -432,6 +424,7 @@ fn read_audit_log(cluster: &mut ManualCluster) -> Vec<[String; 3]> {
         all.extend(page.page.items);
     }
 
+    all.sort_by_key(|item| item.created);
     let all = all.iter().map(|item| AuditEntry::decode(item).unwrap());
     let principal = |client, gateway: Option<String>| match gateway {
         Some(gateway) => format!("{client} through {gateway}"),
@@ -458,7 +451,10 @@ fn audit_log_records_each_change_once() {
     cluster.call_as(billing, append_request(producer, 0, "x"));
     for _ in 0..2 {
         cluster.call_as(billing, TrimRequest { before: Offset(1), reclaim_now: true }.into());
-        cluster.call_as(billing, RetireRequest { producer, epoch: Epoch(1), delete: false }.into());
+        cluster.call_as(
+            billing,
+            RetireRequest { producer, epoch: Epoch(1), delete: false, if_next: None }.into(),
+        );
     }
     let change = MemberChange::Add { address: "new:7400".into(), certificate: [9; 32], replaces: None };
     cluster.call_as(billing, ChangeMemberRequest { member: BrokerId(4), change }.into());
@@ -470,7 +466,10 @@ fn audit_log_records_each_change_once() {
         };
         cluster.call_as(billing, RevokeRequest { session: opened.id }.into());
     }
-    cluster.call(txn_request(5, vec![Op::put("cron *".parse::<AclRule>().unwrap().storage_key("shop"), "")]));
+    cluster.call(txn_request(
+        5,
+        vec![Op::put("manage cron *".parse::<AclRule>().unwrap().storage_key("shop"), "")],
+    ));
     let through_gateway = cluster.core(1).register_client("admin", Some("shop")).unwrap();
     cluster.call_as(through_gateway, txn_request(6, vec![Op::put(&schedule[..], "a command")]));
     cluster.call(txn_request(7, vec![Op::delete(kinds::ACL_RULE.all_keys())]));
@@ -487,10 +486,10 @@ fn audit_log_records_each_change_once() {
         ["billing", "definition created", "cron nightly"],
         ["billing", "definition deleted", "cron nightly"],
         ["billing", "lease revoked", &lease],
-        ["admin", "rule granted", "shop: cron *"],
+        ["admin", "rule granted", "shop: manage cron *"],
         ["shop through admin", "definition created", "cron nightly"],
         ["admin", "rule revoked", "billing: admin"],
-        ["admin", "rule revoked", "shop: cron *"],
+        ["admin", "rule revoked", "shop: manage cron *"],
     ];
     assert_eq!(found, expected);
     cluster.run_until_converged();
@@ -512,9 +511,11 @@ fn audit_log_is_bounded_and_read_only() {
 
     let found = read_audit_log(&mut cluster);
     assert_eq!((found.len(), &*found[0][2]), (AUDIT_ENTRIES_MAX, "cron 1/0"), "the oldest ones are gone");
-    for op in
-        [Op::put(kinds::AUDIT_ENTRY.key("x"), ""), Op::delete(KeyRange::between(&b"\0"[..], &b"\x01"[..]))]
-    {
+    for op in [
+        Op::put(kinds::AUDIT_ENTRY.key("x"), ""),
+        Op::put(kinds::CLIENT_AUDIT_ENTRY.key("x"), ""),
+        Op::delete(KeyRange::between(&b"\0"[..], &b"\x01"[..])),
+    ] {
         let rejected = cluster.call_immediate(txn_request(1, vec![op]));
         assert_eq!(rejected, Response::Rejected(Rejection::Malformed { what: InvalidRequestPart::Audit }));
     }

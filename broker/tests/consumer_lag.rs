@@ -5,8 +5,9 @@ use std::{num::NonZeroU32, time::Duration};
 use proptest::prelude::RngExt as _;
 use rand_chacha::{ChaCha8Rng, rand_core::SeedableRng as _};
 use sequor_client::{
-    Client, Consumer, ConsumerBuilder, ConsumerError, Record,
+    Client, Consumer, ConsumerBuilder, ConsumerError, ConsumerGroupState, Record,
     protocol::{Offset, RecordFilter, Rejection},
+    stored::StoredValue as _,
 };
 use sequor_sim::simulate;
 use tokio::time::{sleep, timeout};
@@ -158,7 +159,7 @@ fn reported_lag_and_missed_records_match_the_model() {
                     }
                 }
 
-                let lags = client.groups().lags().await.unwrap();
+                let lags = client.groups().lags().await.unwrap().items;
                 for (lag, missed) in
                     lags.iter().zip(client.groups().count_trimmed_unprocessed(&lags).await.unwrap())
                 {
@@ -258,6 +259,25 @@ fn producer_cannot_be_deleted_while_a_group_has_its_records_unprocessed() {
 }
 
 #[test]
+fn group_does_not_need_the_producers_of_other_topics() {
+    simulate(1, 1, |cluster| async move {
+        let client = cluster.client().await.unwrap();
+        for (name, topics) in [("single", "mine"), ("prefix", "mi*")] {
+            let filter = RecordFilter { producer: Some("app/*".into()), ..RecordFilter::topic(topics) };
+            let group = ConsumerGroupState { name: name.into(), filter, ..Default::default() };
+            client.kv().put(group.storage_key(), group.encode()).await.unwrap();
+        }
+        for topic in ["mine", "yours"] {
+            client.append_once(format!("app/{topic}"), [Record::new("x").with_topic(topic)]).await.unwrap();
+        }
+
+        assert!(client.producers().delete("app/yours").await.unwrap());
+        let rejected = client.producers().delete("app/mine").await;
+        assert!(format!("{rejected:?}").contains("ProducerInUse"), "{rejected:?}");
+    });
+}
+
+#[test]
 fn standby_member_does_not_recreate_a_deleted_group() {
     simulate(1, 1, |cluster| async move {
         let client = cluster.client().await.unwrap();
@@ -287,7 +307,7 @@ fn standby_member_does_not_recreate_a_deleted_group() {
             assert!(matches!(joined, Err(ConsumerError::Superseded)), "{joined:?}");
         }
         assert_eq!(
-            (client.groups().list().await.unwrap(), client.fences().list().await.unwrap()),
+            (client.groups().list().await.unwrap().items, client.fences().list().await.unwrap()),
             (vec![], vec![])
         );
     });

@@ -162,7 +162,7 @@ fn each_invalid_id_request_has_its_own_error() {
         assert!(matches!(last.take(1).await, Err(IdSequenceError::Exhausted { count: 1, .. })));
         assert!(matches!(last.reserve(1, MINUTE).await, Err(IdSequenceError::Exhausted { .. })));
 
-        client.kv().put("\0ids\0next\0order\0", "many").await.unwrap();
+        client.kv().put("\0ids\0next\0order\0", "\x09").await.unwrap();
         assert!(matches!(ids.take(1).await, Err(IdSequenceError::CorruptCounter { .. })));
         assert!(matches!(ids.reserve(1, MINUTE).await, Err(IdSequenceError::CorruptCounter { .. })));
         assert!(matches!(ids.describe().await, Err(IdSequenceError::CorruptCounter { .. })));

@@ -109,7 +109,7 @@ fn watch_of_compacted_counters_starts_with_a_snapshot() {
         kv.set_retention_bytes(HISTORY_BYTES).await.unwrap();
         let start = kv.put("a", "").await.unwrap();
         for _ in 0..30 {
-            kv.ids("order").take(1).await.unwrap();
+            kv.client().ids("order").take(1).await.unwrap();
         }
 
         let first_event = async |keys, from| {
@@ -122,7 +122,7 @@ fn watch_of_compacted_counters_starts_with_a_snapshot() {
             WatchEvent::Changed(_)
         ));
         assert!(matches!(first_event(KeyRange::all(), start).await, WatchEvent::Changed(_)));
-        assert!((5..12).contains(&kv.ids("order").audit().await.unwrap()));
+        assert!((5..12).contains(&kv.client().ids("order").audit().await.unwrap()));
     });
 }
 
@@ -131,7 +131,7 @@ fn repeated_confirmation_survives_allocations_and_is_unknown_without_its_history
     simulate(1, 1, async |cluster| {
         let kv = cluster.client().await.unwrap().kv();
         kv.set_retention_bytes(HISTORY_BYTES).await.unwrap();
-        let ids = kv.ids("invoice");
+        let ids = kv.client().ids("invoice");
         let reserved = ids.reserve(1, Duration::from_secs(60)).await.unwrap();
         ids.confirm(&reserved).await.unwrap();
         for _ in 0..200 {

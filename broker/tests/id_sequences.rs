@@ -23,7 +23,7 @@ fn sequence_starts_at_1_unless_it_is_created_with_another_start_value() {
         assert_eq!(client.ids("taken").take(2).await.unwrap(), 1..3);
         assert_eq!(client.ids("once").take_once(2, "key").await.unwrap(), 1..3);
         assert_eq!(client.ids("reserved").reserve(2, MINUTE).await.unwrap().range, 1..3);
-        let listed = client.id_sequences("").await.unwrap();
+        let listed = client.id_sequences("").await.unwrap().items;
         assert_eq!(listed.iter().map(|info| (info.start, info.next)).collect::<Vec<_>>(), [(1, 3); 4]);
 
         client.ids("zero").create(options().start(0)).await.unwrap();

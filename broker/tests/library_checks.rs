@@ -56,7 +56,7 @@ fn seek_outside_the_log_is_rejected() {
             );
         }
 
-        assert_eq!(client.groups().list().await.unwrap()[0].position, Offset(2));
+        assert_eq!(client.groups().list().await.unwrap().items[0].position, Offset(2));
         for inside in [1, 5] {
             assert!(client.groups().seek("g", Offset(inside)).await.unwrap());
         }
@@ -231,7 +231,7 @@ fn acl_changes_that_would_not_take_effect_are_rejected() {
             AclError::NoSuchRule { rule: AclRule::ReadLog, .. }
         );
         client.acls().revoke("shop", &[]).await.unwrap();
-        assert_eq!(client.acls().list().await.unwrap(), [("shop".to_owned(), vec![quota(5)])].into());
+        assert_eq!(client.acls().list().await.unwrap().items, [("shop".to_owned(), vec![quota(5)])]);
     });
 }
 

@@ -50,7 +50,7 @@ fn one_client_holds_10_000_locks_and_runs_1_000_once_calls_concurrently() {
         try_join_all(calls).await.unwrap();
 
         assert_eq!(lost.iter().filter(|lost| lost.is_finished()).count(), 0);
-        assert_eq!(client.locks().holders_with_prefix("user/").await.unwrap().len(), locks.len());
+        assert_eq!(client.locks().holders_with_prefix("user/").await.unwrap().items.len(), locks.len());
     });
 }
 

@@ -19,7 +19,7 @@ fn lock_watcher_sees_acquire_wait_timeout_and_release() {
         let waiting = second.lock("deploy").value("second").wait(2 * SECOND).acquire();
         let (rejected, locks) = tokio::join!(waiting, async {
             sleep(SECOND).await;
-            first.locks().list().await.unwrap()
+            std::collections::BTreeMap::from_iter(first.locks().list().await.unwrap().items)
         });
         rejected.unwrap_err();
         let tokens: Vec<_> = locks["deploy"].iter().map(|entry| entry.token).collect();
@@ -35,7 +35,7 @@ fn lock_watcher_sees_acquire_wait_timeout_and_release() {
             let change = watcher.next().await.unwrap();
             assert_eq!((&*change.lock, change.entry.value, change.kind), ("deploy", who.into(), kind));
         }
-        assert!(first.locks().list().await.unwrap().is_empty());
+        assert!(first.locks().list().await.unwrap().items.is_empty());
     });
 }
 

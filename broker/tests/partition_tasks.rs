@@ -156,6 +156,6 @@ fn group_that_was_deleted_during_an_outage_is_not_created_again() {
         process.reconnect();
 
         assert_eq!(billing.await.unwrap(), Err(AppError("Superseded".into())));
-        assert_eq!(operator.groups().list().await.unwrap(), []);
+        assert_eq!(operator.groups().list().await.unwrap().items, []);
     });
 }

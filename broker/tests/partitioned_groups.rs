@@ -44,7 +44,7 @@ async fn join_partitioned_group(
 
 /// Revokes all leases of a member, as if they had expired. The member does not notice yet.
 async fn revoke_leases(client: &Client, member: &str) {
-    let locks = client.locks().holders_with_prefix("@group/bill").await.unwrap();
+    let locks = client.locks().holders_with_prefix("@group/bill").await.unwrap().items;
     for (_, holder) in locks.iter().filter(|(_, holder)| holder.value == member) {
         client.leases().revoke(holder.lease).await.unwrap();
     }

@@ -135,9 +135,8 @@ fn quota_limits_the_size_of_the_keys_that_a_client_may_write() {
     };
     assert_eq!(
         rejection.to_string(),
-        "nothing was written: the keys that billing may write would use 1010 bytes, which exceeds the quota \
-         `limit keys:1kB`. Delete keys, or ask an administrator to raise the quota with \
-         `sequor access grant billing 'limit keys:…'`"
+        "nothing was written: billing would store 1010 bytes, which exceeds its quota `limit keys:1kB`. Delete data, \
+         or ask an administrator to raise the quota with `sequor access grant billing`"
     );
 
     let usage = ResourceUsage {
@@ -146,7 +145,7 @@ fn quota_limits_the_size_of_the_keys_that_a_client_may_write() {
         count: 1000,
         limit: 1000,
     };
-    assert_eq!(cluster.core(1).health().usage.pop(), Some(usage));
+    assert!(cluster.core(1).health().usage.contains(&usage));
 
     // A write that keeps the total size fits, and the space that one op frees is available to another.
     assert!(is_done(write(&mut cluster, client, vec![put("invoices/2", 590)])));

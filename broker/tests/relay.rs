@@ -12,6 +12,7 @@ use std::{
 };
 
 use sequor_broker::{
+    config::PartialConfig,
     io::tls::server_name,
     setup::{CertificateValidity, ClusterDir},
     testing::Cluster,
@@ -261,6 +262,29 @@ fn principal_without_rules_cannot_take_all_tunnels() {
         assert_eq!(request("client").await.1.rejection, None);
         carriers.pop();
         while request("guest").await.1.rejection.is_some() {}
+    });
+}
+
+#[test]
+fn principal_with_rules_cannot_take_all_tunnels() {
+    run_with_timeout(async {
+        let config = PartialConfig { connections_max: Some(16), ..PartialConfig::default() };
+        let cluster = Cluster::builder().broker_count(1).config_overrides(config).start().await.unwrap();
+        let admin = Client::connect(&cluster.client_config()).await.unwrap();
+        for name in ["hog", "shop"] {
+            cluster.dir().add_client(name, CertificateValidity::default()).unwrap();
+            crate::principals::grant(&admin, name, "read log").await;
+        }
+        let request = async |name| {
+            request_tunnel(&cluster, ALPN_RELAY, Some((cluster.dir().path(), name)), ONE).await.unwrap()
+        };
+
+        let mut carriers = Vec::new();
+        while let (carrier, RelayResponse { rejection: None, .. }) = request("hog").await {
+            carriers.push(carrier);
+        }
+        assert_eq!(carriers.len(), 14);
+        assert_eq!(request("shop").await.1.rejection, None);
     });
 }
 

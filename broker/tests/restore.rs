@@ -105,7 +105,7 @@ struct Tree {
 }
 
 async fn next_ids(client: &Client) -> BTreeMap<String, u64> {
-    client.id_sequences("").await.unwrap().into_iter().map(|info| (info.name, info.next)).collect()
+    client.id_sequences("").await.unwrap().items.into_iter().map(|info| (info.name, info.next)).collect()
 }
 
 impl Tree {

@@ -65,7 +65,7 @@ fn every_way_to_shorten_a_retention_needs_confirmation_and_is_audited() {
                 assert!(matches!(unconfirmed, Err(CallError::Rejected(it)) if it == expected), "{audited}");
                 set(name, retention, Allow).await.unwrap();
             }
-            let log = client.acls().audit_log(100).await.unwrap();
+            let log = client.acls().audit_log(100).await.unwrap().items;
             assert_eq!(log.iter().filter(|entry| entry.target == audited).count(), 1, "{audited}: {log:?}");
         }
     });

@@ -180,7 +180,8 @@ fn aborted_sequence_numbers_are_aborted_on_every_broker() {
 #[test]
 fn retired_producer_is_rejected_on_every_broker() {
     let (mut cluster, ours) = cluster_with_interleaved_batches();
-    let retire = Request::Retire(RetireRequest { producer: ours, epoch: Epoch(1), delete: false });
+    let retire =
+        Request::Retire(RetireRequest { producer: ours, epoch: Epoch(1), delete: false, if_next: None });
     let Response::Retire(retired) = cluster.call(retire.clone()) else {
         panic!("expected the producer to be retired")
     };

@@ -40,7 +40,7 @@ async fn stage_keys(transaction: &mut OpenTransaction, keys: &[Option<&'static s
 /// Returns the number of unprocessed records of the groups `all`, `keys`, `partitioned`, `producer` and `topic`, and
 /// the names of those for which the client had to count them.
 async fn lags(client: &Client) -> ([u64; 5], Vec<String>) {
-    let mut lags = client.groups().lags().await.unwrap();
+    let mut lags = client.groups().lags().await.unwrap().items;
     let estimated = lags.iter().filter(|lag| !lag.is_exact);
     let mut counted = Vec::from_iter(estimated.map(|lag| lag.group.parent_or_own_name().to_owned()));
     counted.dedup();

@@ -437,7 +437,7 @@ fn group_that_a_commit_creates_needs_the_producer_of_its_records() {
     let group = ConsumerGroupState { name: "g".into(), position: Offset(1), filter, ..Default::default() };
     cluster.commit_ops([Op::put(group.storage_key(), group.encode()), writer.op(StagedAction::Commit)]);
 
-    let delete = RetireRequest { producer: writer.producer, epoch: Epoch(1), delete: true };
+    let delete = RetireRequest { producer: writer.producer, epoch: Epoch(1), delete: true, if_next: None };
     let in_use = Rejection::ProducerInUse { group: "g".into(), producer: "w".into(), offset: Offset(1) };
     assert_eq!(cluster.call(delete.into()), Response::Rejected(in_use));
 }

@@ -10,11 +10,14 @@ use thiserror::Error;
 use crate::{
     client::Client,
     core::Transaction,
+    error::CallError,
     keys::kv::KvError,
     protocol::{
-        ADMINISTRATOR, AclRule, AuditEntry, Compare, CompareOp, KeyRange, Op, RangeQuery, stored::kinds,
+        ADMINISTRATOR, AclRule, AuditEntry, Compare, CompareOp, FenceScope, KeyRange, Op, RangeQuery,
+        stored::kinds,
     },
-    stored::{DecodeError, StoredValue as _},
+    protocol::{LimitedResourceKind, ReleaseCursor, ReleaseRequest},
+    stored::{DecodeError, Listing, StoredValue as _},
 };
 
 /// An error from changing the ACL of a client. Only after [`AclError::Kv`] may the ACL have changed.
@@ -76,7 +79,9 @@ fn check_grant(client: &str, rules: &BTreeSet<&AclRule>) -> Result<(), AclError>
         if rule.to_string().parse::<AclRule>().as_ref() != Ok(rule) {
             return Err(AclError::InvalidRule(rule.clone()));
         }
-        if matches!(rule, AclRule::Read(prefix) | AclRule::Write(prefix) if prefix.ends_with('*')) {
+        if matches!(rule, AclRule::Read(prefix) | AclRule::Write(prefix) if prefix.ends_with('*'))
+            || matches!(rule, AclRule::Fence(FenceScope::Prefix(prefix)) if prefix.ends_with(b"*"))
+        {
             return Err(AclError::WildcardInKeyPrefix(rule.clone()));
         }
         if let AclRule::Limit(quota, _) = rule
@@ -86,6 +91,15 @@ fn check_grant(client: &str, rules: &BTreeSet<&AclRule>) -> Result<(), AclError>
         }
     }
     Ok(())
+}
+
+/// What [`Acls::release`] does with the producer names that have used a sequence number.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum UsedProducers {
+    /// Keeps them, so that another client can continue after their last records.
+    Keep,
+    /// Deletes them. A program that opens such a name again starts at sequence number 0, and may duplicate records.
+    Delete,
 }
 
 /// Manages ACL rules and the audit log. Created by [`Client::acls`].
@@ -160,34 +174,82 @@ impl Acls<'_> {
         Ok(self.client.kv().delete(kinds::ACL_RULE.range_for_name(client)).await?)
     }
 
+    /// Returns each shared resource of which a revoked client holds some, with the amount.
+    ///
+    /// # Errors
+    ///
+    /// Fails like [`Acls::release`].
+    pub async fn held_resources(self, client: &str) -> Result<Vec<(LimitedResourceKind, u64)>, CallError> {
+        let request = ReleaseRequest { principal: client.to_owned(), deletes_producers: false, from: None };
+        Ok(self.client.call(request).await?.held)
+    }
+
+    /// Releases the leases, locks, sessions, staged transactions, fences and producer names of a revoked client.
+    /// Returns what it [still holds](Acls::held_resources).
+    ///
+    /// The release keeps records, topics, keys, leases with a user's key, and the fences and producer names that
+    /// another client has used. A lock is released at once, as by [`Leases::revoke`](crate::Leases::revoke).
+    ///
+    /// # Errors
+    ///
+    /// Returns [`CallError::Rejected`] if the caller is not an administrator, or with
+    /// [`PrincipalHasRules`](crate::Rejection::PrincipalHasRules) if `client` has a rule. After a timeout, a part may
+    /// be released, and a repeated call continues.
+    pub async fn release(
+        self,
+        client: &str,
+        producers: UsedProducers,
+    ) -> Result<Vec<(LimitedResourceKind, u64)>, CallError> {
+        let deletes_producers = producers == UsedProducers::Delete;
+        let mut from = Some(ReleaseCursor::FIRST);
+        loop {
+            let page = self
+                .client
+                .call(ReleaseRequest { principal: client.to_owned(), deletes_producers, from })
+                .await?;
+            from = page.next;
+            if from.is_none() {
+                return Ok(page.held);
+            }
+        }
+    }
+
     /// Returns the ACL rules of all clients that have any, by client name.
     ///
     /// # Errors
     ///
-    /// Returns [`KvError::Read`] if the caller may not read the ACLs, or if the read times out, and
-    /// [`KvError::Decode`] if an entry cannot be decoded.
-    pub async fn list(self) -> Result<BTreeMap<String, Vec<AclRule>>, KvError> {
+    /// Returns [`KvError::Read`] if the caller may not read the ACLs, or if the read times out.
+    pub async fn list(self) -> Result<Listing<(String, Vec<AclRule>)>, KvError> {
         let all = self.client.kv().all(RangeQuery::new(kinds::ACL_RULE.all_keys()).keys_only()).await?;
         let mut rules = BTreeMap::<_, Vec<_>>::new();
+        let mut decode_errors = Vec::new();
         for item in &all.page.items {
-            let (client, rule) =
-                AclRule::from_key(&item.key).ok_or_else(|| DecodeError::malformed(&item.key))?;
-            rules.entry(client.to_owned()).or_default().push(rule);
+            match AclRule::from_key(&item.key) {
+                Some((client, rule)) => rules.entry(client.to_owned()).or_default().push(rule),
+                None => decode_errors.push(DecodeError::malformed(&item.key)),
+            }
         }
-        Ok(rules)
+        Ok(Listing { items: rules.into_iter().collect(), decode_errors })
     }
 
     /// Returns the newest `limit` entries of the audit log, oldest first. It records changes to ACLs, members and
     /// definitions, and permanent deletions. The brokers keep the last
-    /// [`AUDIT_ENTRIES_MAX`](crate::protocol::AUDIT_ENTRIES_MAX) entries.
+    /// [`AUDIT_ENTRIES_MAX`](crate::protocol::AUDIT_ENTRIES_MAX) entries of administrators, and the last
+    /// [`AUDIT_ENTRIES_PER_CLIENT_MAX`](crate::protocol::stored::AUDIT_ENTRIES_PER_CLIENT_MAX) of each other principal.
     ///
     /// # Errors
     ///
-    /// Returns [`KvError::Read`] if the caller may not read the audit log, or if the read times out, and
-    /// [`KvError::Decode`] if an entry cannot be decoded.
-    pub async fn audit_log(self, limit: u32) -> Result<Vec<AuditEntry>, KvError> {
+    /// Returns [`KvError::Read`] if the caller may not read the audit log, or if the read times out.
+    pub async fn audit_log(self, limit: u32) -> Result<Listing<AuditEntry>, KvError> {
         let newest = RangeQuery::new(kinds::AUDIT_ENTRY.all_keys()).descending().limit(limit);
-        let items = self.client.kv().all(newest).await?.page.items;
-        Ok(items.iter().rev().map(AuditEntry::decode).collect::<Result<_, _>>()?)
+        let kv = self.client.kv();
+        let of_administrators = kv.all(newest).await?;
+        let of_clients = RangeQuery::new(kinds::CLIENT_AUDIT_ENTRY.all_keys()).at(of_administrators.revision);
+
+        let mut items = kv.all(of_clients).await?.page.items;
+        items.extend(of_administrators.page.items);
+        items.sort_by(|a, b| (a.created, &a.key).cmp(&(b.created, &b.key)));
+        let omitted = items.len().saturating_sub(limit as usize);
+        Ok(items[omitted..].iter().map(AuditEntry::decode).collect())
     }
 }

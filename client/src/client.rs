@@ -21,6 +21,7 @@ use crate::{
     core::TargetBroker,
     error::{AppendError, CallError, ConnectError, TooManySubscriptions},
     health::ConnectionHealth,
+    keys::write_session::WriteSessions,
     locks::{keep_alive::LeaseRenewer, shared_lease::SharedLeases, suspend_aware_clock::Stopwatch},
     network::{
         connection::ClientTransport,
@@ -65,6 +66,8 @@ const COMMANDS_MAX: usize = 1024;
 #[derive(Clone, Debug)]
 pub struct Client {
     shared: Arc<ClientInner>,
+    /// It is not in `shared`, because each session holds a handle, which would then never be dropped.
+    write_sessions: Arc<WriteSessions>,
 }
 
 #[derive(Debug)]
@@ -128,7 +131,7 @@ impl Client {
             cached_cluster_time: Mutex::default(),
             highest_fencing_token: AtomicU64::new(0),
         };
-        let client = Self { shared: Arc::new(shared) };
+        let client = Self { shared: Arc::new(shared), write_sessions: Arc::default() };
         client.wait_for_any_broker().await?;
         Ok(client)
     }
@@ -449,6 +452,15 @@ impl Client {
     /// Returns the task that renews this client's leases.
     pub(crate) fn lease_renewer(&self) -> &LeaseRenewer {
         &self.shared.lease_renewer
+    }
+
+    pub(crate) fn write_sessions(&self) -> &WriteSessions {
+        &self.write_sessions
+    }
+
+    /// Returns a handle that does not keep this client's write sessions open.
+    pub(crate) fn without_write_sessions(&self) -> Self {
+        Self { shared: Arc::clone(&self.shared), write_sessions: Arc::default() }
     }
 
     pub(crate) fn shared_leases(&self) -> &SharedLeases {

@@ -125,7 +125,7 @@ pub use self::protocol::{
 };
 #[cfg(feature = "driver")]
 pub use self::{
-    acl_admin::{AclError, Acls},
+    acl_admin::{AclError, Acls, UsedProducers},
     client::Client,
     cluster_admin::ClusterAdmin,
     config::{Config, CongestionControl, ContextFile, ContextFileBroker, ContextFileError, TlsFiles},
@@ -185,6 +185,7 @@ pub use self::{
         transaction_admin::Transactions,
     },
     stats::ClientStats,
+    stored::Listing,
     terms::TermOutcome,
     write_outcome::WriteOutcome,
 };

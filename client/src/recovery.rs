@@ -9,7 +9,7 @@ use thiserror::Error;
 
 pub use crate::protocol::stored::{RecoveryState, TaskRecovery};
 use crate::{
-    Client, Compare, CompareOp, IdSequenceError, KeyRange, KvError, Op, Revision, Transaction,
+    Client, Compare, CompareOp, IdSequenceError, KeyRange, KvError, Listing, Op, Revision, Transaction,
     stored::{
         StoredValue as _,
         kinds::{CLUSTER, ID_RESUMED, RECOVERY_STATE},
@@ -103,20 +103,24 @@ impl Recovery<'_> {
     ///
     /// Returns [`RecoveryError::NotRecovering`] or [`RecoveryError::IdsNotPaused`] if nothing is paused, and
     /// [`IdSequenceError::SkipExceedsMax`] if `skip` would exhaust a sequence: resume that by name. After a failed
-    /// request, a repeated call continues with the remaining sequences.
+    /// request, a repeated call continues with the remaining sequences. If a sequence cannot be decoded, the call
+    /// resumes the others, and then returns [`KvError::Decode`].
     pub async fn resume_ids(self, skip: u64) -> Result<usize, RecoveryError> {
-        let kv = self.client.kv();
-        let sequences = self.client.id_sequences("").await?;
+        let Listing { items: sequences, decode_errors } = self.client.id_sequences("").await?;
         for small in sequences.iter().filter(|info| !info.is_deleted && (1..=skip).contains(&info.remaining))
         {
-            if kv.ids(&small.name).is_paused().await? {
+            if self.client.ids(&small.name).is_paused().await? {
                 return Err(IdSequenceError::SkipExceedsMax { name: small.name.clone(), skip }.into());
             }
         }
 
-        let sequences = sequences.into_iter().map(|info| kv.ids(info.name));
+        let sequences = sequences.into_iter().map(|info| self.client.ids(info.name));
         let resumes = stream::iter(sequences).map(|sequence| async move { sequence.resume(skip).await });
         let resumed: Vec<bool> = resumes.buffer_unordered(CONCURRENT_RESUMES).try_collect().await?;
+        // Ending the pause would also resume a sequence that has skipped nothing.
+        if let Some(error) = decode_errors.into_iter().next() {
+            return Err(IdSequenceError::from(error).into());
+        }
 
         self.update(|state| {
             let skipped_ids = state.skipped_ids.saturating_add(skip);

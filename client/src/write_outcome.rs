@@ -191,6 +191,7 @@ impl IdSequenceError {
         match self {
             Self::NotReserved
             | Self::AllocatedTwice { .. }
+            | Self::InvalidStoredReservation { .. }
             | Self::InvalidName
             | Self::InvalidCount { .. }
             | Self::InvalidTtl { .. }

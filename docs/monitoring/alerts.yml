@@ -142,7 +142,7 @@ groups:
           summary: >-
             The certificate `{{ $labels.certificate }}` of {{ $labels.instance }}
             expires in {{ $value | humanizeDuration }}.
-          description: "`sequor certs renew` issues a new certificate: see docs/access.md."
+          description: "`sequor check` names its owner, and says how to renew it."
 
       - alert: SequorGroupFailing
         expr: max by (job, group) (sequor_group_failed) > 0

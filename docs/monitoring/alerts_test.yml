@@ -167,7 +167,7 @@ tests:
           - exp_labels: { severity: warning, certificate: broker, instance: a }
             exp_annotations:
               summary: The certificate `broker` of a expires in 29d 23h 0m 0s.
-              description: "`sequor certs renew` issues a new certificate: see docs/access.md."
+              description: "`sequor check` names its owner, and says how to renew it."
 
   - name: one of two id sequences is running out
     interval: 5m

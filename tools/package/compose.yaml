@@ -65,6 +65,7 @@ services:
     <<: *service
     command:
       - gateway
+      # Add --etcd for etcd clients.
       - --listen=0.0.0.0:4437
       - --advertise=https://${SEQUOR_GATEWAY_HOST:-localhost}:4437
       - --kafka-listen=0.0.0.0:9092

@@ -9,11 +9,13 @@ use sequor_cli_common::{
     connection,
     exit_codes::{CliError, CliExitCode},
     global_flags::{GlobalArgs, OutputFormat, parse_duration, parse_number},
+    reports::decode_errors,
     terminal::{
         buffered_stdout::BufferedStdout,
         cluster_wait_notice::{self, WaitNoticeDelay},
         humanize::{format_count_with_noun, format_range},
         sanitize::sanitize,
+        shell_quoting::quote_word,
         table::{RowStyle, Table},
     },
 };
@@ -292,7 +294,9 @@ async fn execute(
         IdsCommand::Delete { name, .. } => client.ids(name).delete().await,
         IdsCommand::Describe { name, audit, output } => describe(client, &name, audit, output, stdout).await,
         IdsCommand::List { prefix, deleted, output } => {
-            let mut sequences = client.id_sequences(&prefix.unwrap_or_default()).await?;
+            let listing = client.id_sequences(&prefix.unwrap_or_default()).await?;
+            decode_errors::warn_incomplete(&listing.decode_errors);
+            let mut sequences = listing.items;
             sequences.retain(|sequence| deleted || !sequence.is_deleted);
             print_list(&sequences, output, stdout);
             Ok(())
@@ -300,8 +304,17 @@ async fn execute(
     }
 }
 
+/// Returns how to remove a reservation whose ids can be allocated twice.
+pub(crate) fn invalid_reservation_advice(name: &str, reservation: &IdReservation) -> String {
+    let name = quote_word(name);
+    format!("`sequor ids confirm {name} {reservation}` removes it. Then check your data for duplicate IDs")
+}
+
 fn add_advice(error: IdSequenceError) -> CliError {
     let advice = match error {
+        IdSequenceError::InvalidStoredReservation { ref name, ref reservation } => {
+            &invalid_reservation_advice(name, reservation)
+        }
         IdSequenceError::NotFound { .. } => "See `sequor ids list`, or create it with `sequor ids create`",
         IdSequenceError::Exists { .. } => "`sequor ids alter` changes it",
         IdSequenceError::Exhausted { .. } => "`sequor ids alter NAME --max ID` raises the maximum",

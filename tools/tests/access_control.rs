@@ -49,7 +49,7 @@ const COMMANDS: [(&str, &[&str]); 21] = [
     ("job close", &["run", "close.toml", "--id", "1"]),
     ("once bills/*", &["once", "bills/7", "--", "true"]),
     ("reboot-lock fleet", &["reboot-lock", "take", "--fleet", "fleet"]),
-    ("cron nightly", &["cron", "add", "nightly", "0 3 * * *", "--", "true"]),
+    ("manage cron nightly", &["cron", "add", "nightly", "0 3 * * *", "--", "true"]),
     ("read state", &["producer", "list"]),
     ("read state", &["access", "history"]),
     ("admin", &["trim", "--before", "0", "--yes"]),
@@ -71,7 +71,13 @@ fn each_command_needs_its_own_acl_rule_and_no_other() {
     }
     let others: Vec<_> = COMMANDS.iter().map(|(rule, _)| *rule).filter(|rule| *rule != "admin").collect();
     for (rule, args) in COMMANDS {
-        assert_eq!(exit_code_as(&cluster, "billing", args), 6, "{args:?} without a rule");
+        let rejected = run_as(&cluster, "billing", args);
+        assert_eq!(rejected.status.code(), Some(6), "{args:?} without a rule");
+        // These commands open a session first, which shows nothing about the rules that they need.
+        if matches!(args, ["lock", ..] | ["append", "--topic", ..]) {
+            let stderr = String::from_utf8(rejected.stderr).unwrap();
+            assert!(stderr.contains("`sequor access explain billing -- COMMAND`"), "{stderr}");
+        }
         // Skip rules that also imply the rule under test.
         let is_unrelated =
             |other: &&&str| !(implies(other, rule) || rule == "lock deploy" && other.starts_with("lock"));
@@ -103,7 +109,9 @@ fn each_command_needs_its_own_acl_rule_and_no_other() {
             }
         };
         cluster.run_ok(&["access", "grant", "billing", rule]);
-        cluster.run_ok(&["access", "explain", "billing", rule]);
+        for rule in rule.split(", ") {
+            cluster.run_ok(&["access", "explain", "billing", rule]);
+        }
         let done = run_as(&cluster, "billing", args);
         assert!(done.status.success(), "{args:?} with `{rule}`: {done:?}");
         cluster.run_ok(&["access", "revoke", "billing", "--all"]);
@@ -125,10 +133,10 @@ fn each_command_needs_its_own_acl_rule_and_no_other() {
     let all_keys = cluster.run(&["access", "grant", "billing", "read keys:*"]);
     let stderr = String::from_utf8(all_keys.stderr).unwrap();
     assert!(stderr.ends_with(": write `read keys:`\n"), "{stderr}");
-    cluster.run_ok(&["access", "grant", "billing", "group mail, read log"]);
-    let revoked = cluster.run(&["access", "revoke", "billing", "read log"]);
+    cluster.run_ok(&["access", "grant", "billing", "read topic:mail, read log"]);
+    let revoked = cluster.run(&["access", "revoke", "billing", "read topic:mail"]);
     let stderr = String::from_utf8(revoked.stderr).unwrap();
-    assert!(stderr.contains("billing still has `read log` through `group mail`"), "{stderr}");
+    assert!(stderr.contains("billing still has `read topic:mail` through `read log`"), "{stderr}");
     cluster.run_ok(&["access", "revoke", "billing", "--all"]);
 
     // If a quota prevents a client from acquiring a lock, the error names the quota, not other holders.
@@ -204,7 +212,7 @@ fn client_with_topic_rules_reads_and_consumes_only_its_topic() {
             .success()
     );
 
-    cluster.run_ok(&["access", "grant", "shop", "read topic:orders/*, topic-group billing"]);
+    cluster.run_ok(&["access", "grant", "shop", "read topic:orders/*, group billing"]);
     for topic in ["orders/eu", "salaries"] {
         assert_eq!(cluster.run_with_input(&["append", "--topic", topic], b"1\n").0, 0);
     }
@@ -233,7 +241,7 @@ fn cluster_with_bob(rules: &str) -> Cluster {
 
 #[test]
 fn denied_consumer_stores_no_group() {
-    let cluster = cluster_with_bob("topic-group h");
+    let cluster = cluster_with_bob("group h");
     cluster.run_ok(&["topic", "create", "secret"]);
     for flags in [&["--topic", "secret"][..], &["--topic", "secret", "--partitions", "2"], &[]] {
         assert_eq!(exit_code_as(&cluster, "bob", &[&["consumer", "run", "h"], flags, &ACK].concat()), 6);
@@ -243,7 +251,7 @@ fn denied_consumer_stores_no_group() {
 
 #[test]
 fn only_an_administrator_lowers_an_id_sequence() {
-    let cluster = cluster_with_bob("ids n");
+    let cluster = cluster_with_bob("manage ids n");
     for (command, code) in [
         ("ids create n --start 10", 0),
         ("ids allocate n --start 20 --idempotency-key k", 0),

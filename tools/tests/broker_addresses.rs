@@ -51,7 +51,7 @@ fn dual_stack_brokers_with_host_names_serve_during_certificate_renewal() {
     assert!(certs(&["add-client", "backup"]).contains("backup.toml"));
     assert!(certs(&["renew"]).contains("broker-1, broker-2, broker-3, client, backup\n"));
     assert!(files.map(own).iter().zip(&old).all(|(new, old)| new != old));
-    cluster.run_ok(&["access", "grant", "backup", "append producer:*"]);
+    cluster.run_ok(&["access", "grant", "backup", "append producer:*, append log"]);
     assert_served(&cluster, "made/backup.toml", "another client, old brokers");
 
     for broker in 0..3 {

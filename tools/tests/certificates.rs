@@ -306,3 +306,25 @@ async fn client_connects_with_a_context_and_certificates_from_memory() {
     let error = Client::connect(&config.with_tls(TlsPem { key: String::new(), ..pem })).await.unwrap_err();
     assert!(format!("{error:?}").contains("TlsPem::key"), "{error:?}");
 }
+
+#[test]
+fn check_warns_of_the_certificate_of_a_recent_client_until_it_reconnects_with_a_renewed_one() {
+    let cluster = Cluster::start_single();
+    let dir = cluster.path("made");
+    let added =
+        sequor().args(["certs", "add-client", "--days", "3"]).arg(&dir).arg("billing").output().unwrap();
+    assert!(added.status.success(), "{added:?}");
+    let connect = || sequor().arg("--context").arg(dir.join("billing.toml")).arg("status").output().unwrap();
+    let report = || String::from_utf8(cluster.run(CHECK).stdout).unwrap();
+
+    connect();
+    let is_warned =
+        |report: &String| report.contains("WARNING the certificate of the client billing expires in");
+    let warning = wait_for("the warning", || Some(report()).filter(is_warned));
+
+    let renewed =
+        crate::cluster::run_advised_command(&cluster, &warning.replace("DIR", "made"), "made billing");
+    assert!(renewed.status.success(), "{renewed:?}");
+    connect();
+    wait_for("the end of the warning", || (!is_warned(&report())).then_some(()));
+}

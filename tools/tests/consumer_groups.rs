@@ -97,7 +97,7 @@ fn wait_until_processed(cluster: &Cluster, runner: &mut Child, args: &[&str], co
         if runner.try_wait().unwrap().is_some() {
             *runner = start_member(cluster, args);
         }
-        let groups = poller.poll(|client| async move { client.groups().list().await.ok() })?;
+        let groups = poller.poll(|client| async move { Some(client.groups().list().await.ok()?.items) })?;
         (groups.first()?.position.0 >= count).then_some(())
     });
 }

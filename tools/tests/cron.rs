@@ -127,7 +127,7 @@ fn run_that_no_worker_may_execute_expires_with_the_reason() {
     let cluster = Cluster::start_single();
     cluster.wait_for_leader();
     let allowed = cluster.path("allowed");
-    fs::write(&allowed, "/bin/true\n").unwrap();
+    fs::write(&allowed, "report: /bin/true\nother: /bin/report\n").unwrap();
     cluster.run_ok(&["cron", "add", "report", "* * * * *", "--", "/bin/report"]);
     let text = |args: &[&str]| String::from_utf8(cluster.run_ok(args)).unwrap();
     assert!(
@@ -375,9 +375,9 @@ fn undecodable_schedule_is_reported_while_the_others_run() {
     worker.kill().unwrap();
     worker.wait().unwrap();
 
-    for command in [&["cron", "list"][..], &["cron", "history", "bill"]] {
+    for (command, code) in [(&["cron", "list"][..], 0), (&["cron", "history", "bill"], 3)] {
         let output = cluster.run(command);
-        assert_eq!(output.status.code(), Some(3), "{output:?}");
+        assert_eq!(output.status.code(), Some(code), "{output:?}");
         assert!(String::from_utf8_lossy(&output.stderr).contains(KEY), "{output:?}");
     }
 }
@@ -394,7 +394,7 @@ fn rule_of_one_schedule_is_enough_to_manage_it() {
             .unwrap()
             .success()
     );
-    cluster.run_ok(&["access", "grant", "one", "cron nightly"]);
+    cluster.run_ok(&["access", "grant", "one", "manage cron nightly"]);
     add_due_schedule(&cluster, "nightly", &["true"], default_schedule());
 
     for (command, code) in [
@@ -416,6 +416,29 @@ fn rule_of_one_schedule_is_enough_to_manage_it() {
             .output()
             .unwrap();
         assert_eq!(output.status.code(), Some(code), "{command}: {output:?}");
+    }
+}
+
+#[test]
+fn scheduled_command_gets_only_the_context_that_the_worker_names() {
+    let cluster = Cluster::start_single();
+    let context = cluster.path("made/context.toml");
+    let program = sequor().get_program().to_str().unwrap().to_owned();
+    for (name, flags, outcome) in [
+        ("without", vec![], "--command-context"),
+        ("with", vec!["--command-context", context.to_str().unwrap()], "  done  "),
+    ] {
+        add_due_schedule(&cluster, name, &[&program, "kv", "put", name, "x"], default_schedule());
+        let mut worker = cluster.command(&[&["cron", "run", "--allow-any"], &flags[..]].concat());
+        let mut worker = worker.env("SEQUOR_CONTEXT", &context).spawn().unwrap();
+        wait_for(outcome, || {
+            String::from_utf8_lossy(&cluster.run(&["cron", "history", name]).stdout)
+                .contains(outcome)
+                .then_some(())
+        });
+        kill_process(Pid::from_child(&worker), Signal::TERM).unwrap();
+        worker.wait().unwrap();
+        assert_eq!(cluster.run(&["kv", "get", name]).status.success(), !flags.is_empty(), "{name}");
     }
 }
 

@@ -35,11 +35,14 @@ fn protocol_limits() -> String {
 /// Returns the rows of the tables of limits, without their headers.
 fn documented_limits() -> Vec<Limit> {
     let page = fs::read_to_string(docs_path().join("limits.md")).unwrap();
-    let rows = page.lines().take_while(|line| *line != "## The work budget");
+    let rows = page.lines().skip_while(|line| !line.starts_with("| limit |"));
+    let rows = rows.take_while(|line| *line != "## The work budget");
     let rows = rows.filter(|line| line.starts_with("| ") && !line.starts_with("| limit |"));
     let limit = |row: &str| {
         let cells: Vec<_> = row.split('|').map(str::trim).collect();
-        let ["", _, value, above, configurable, link, ""] = cells[..] else { panic!("not a row: {row}") };
+        let ["", _, value, above, configurable, "yes" | "no" | "buffer", link, ""] = cells[..] else {
+            panic!("not a row: {row}")
+        };
         assert!(!above.is_empty() && !configurable.is_empty(), "{row}");
 
         let (number, unit) = value.split_once(' ').unwrap_or((value, "B"));

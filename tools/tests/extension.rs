@@ -1,5 +1,4 @@
 //! An extension that neither the brokers nor the command know: its keys, ACL rule, quota, audit records and health.
-//! Also what `sequor check` reports about values that cannot be decoded.
 
 use sequor_client::{
     Client, Config, KvError, Op, Transaction,
@@ -10,7 +9,6 @@ use sequor_client::{
     },
 };
 use serde::{Deserialize, Serialize};
-use serde_json::json;
 use tokio::runtime::Runtime;
 
 use crate::cluster::{CHECK, Cluster, sequor};
@@ -29,7 +27,7 @@ impl StoredValue for Ledger {
 }
 
 /// Connects as the principal `billing`, with these rules.
-fn connect(cluster: &Cluster, rules: &str) -> (Runtime, Client) {
+pub(crate) fn connect(cluster: &Cluster, rules: &str) -> (Runtime, Client) {
     let created =
         sequor().args(["certs", "add-client"]).arg(cluster.path("made")).arg("billing").output().unwrap();
     assert!(created.status.success(), "{created:?}");
@@ -48,7 +46,7 @@ fn stdout_of(cluster: &Cluster, args: &[&str]) -> String {
 #[test]
 fn extension_has_its_own_keys_acl_rule_and_health_report() {
     let cluster = Cluster::start_single();
-    let (runtime, client) = connect(&cluster, "example.billing eu");
+    let (runtime, client) = connect(&cluster, "manage example.billing eu");
     let write = |ops: Vec<Op>| {
         runtime.block_on(client.kv().transact(ops.into_iter().fold(Transaction::new(), Transaction::then)))
     };
@@ -83,7 +81,7 @@ fn extension_has_its_own_keys_acl_rule_and_health_report() {
 #[test]
 fn key_quota_counts_all_kinds_of_an_extension() {
     let cluster = Cluster::start_single();
-    let (runtime, client) = connect(&cluster, "example.billing *");
+    let (runtime, client) = connect(&cluster, "manage example.billing *");
     let put = |kind: KeyKind, name| runtime.block_on(client.kv().put(kind.key(name), vec![0; 400]));
     let exceeds_quota =
         |error: KvError| matches!(error.rejection(), Some(Rejection::StorageQuotaExceeded { .. }));
@@ -92,53 +90,13 @@ fn key_quota_counts_all_kinds_of_an_extension() {
     for (kind, name) in [(LEDGER, "eu"), (LEDGER, "asia"), (INVOICE, "us")] {
         put(kind, name).unwrap();
     }
-    cluster.run_ok(&["access", "grant", "billing", "example.billing eu, limit keys:1kB"]);
-    cluster.run_ok(&["access", "revoke", "billing", "example.billing *"]);
+    cluster.run_ok(&["access", "grant", "billing", "manage example.billing eu, limit keys:1kB"]);
+    cluster.run_ok(&["access", "revoke", "billing", "manage example.billing *"]);
     put(INVOICE, "eu").unwrap();
     assert!(put(BILLING.kind("refund"), "eu/7").is_err_and(exceeds_quota));
 
     runtime.block_on(client.kv().delete(LEDGER.range_for_name("eu"))).unwrap();
     put(BILLING.kind("refund"), "eu/7").unwrap();
-}
-
-#[test]
-fn check_names_each_key_with_an_unknown_format_until_it_is_deleted() {
-    let cluster = Cluster::start_single();
-    let transact = |ops: Vec<_>| {
-        let transaction = json!({ "when": [], "then": ops, "else": [] }).to_string();
-        let (code, _, stderr) = cluster.run_with_input(&["kv", "txn"], transaction.as_bytes());
-        assert_eq!(code, 0, "{stderr}");
-    };
-
-    // No client can write the audit log.
-    let types =
-        [stored::STORED_TYPES, sequor_jobs::STORED_TYPES, sequor_migrate_state::STORED_TYPES].concat();
-    let kinds = types.iter().map(|stored| stored.kind).filter(|kind| kind.namespace() != Namespace::AUDIT);
-    let keys: Vec<_> = kinds.map(|kind| String::from_utf8(kind.key("newer").into()).unwrap()).collect();
-    transact(keys.iter().map(|key| json!(["put", key, "\u{9}fields"])).collect());
-
-    let (code, report, _) = cluster.run_with_input(CHECK, b"");
-    assert_eq!(code, 2, "{report}");
-    for key in &keys {
-        let finding =
-            format!("{}: its value has the unknown format version 9", key.as_bytes().escape_ascii());
-        assert!(report.contains(&finding), "{finding} is missing in {report}");
-    }
-    cluster.run_ok(&["topic", "create", "t"]);
-    for command in [
-        "consumer list",
-        "lock newer --show",
-        "ids allocate newer",
-        "topic delete t --yes",
-        "producer retire p --delete --yes",
-    ] {
-        let (code, _, stderr) = cluster.run_with_input(&command.split(' ').collect::<Vec<_>>(), b"");
-        assert!(code != 0 && stderr.contains(r"\x00newer\x00"), "{command}: {stderr}");
-    }
-
-    transact(keys.iter().map(|key| json!(["del", key])).collect());
-    let report = stdout_of(&cluster, &["check", "--all-values"]);
-    assert!(report.starts_with("OK") || report.starts_with("WARNING"), "{report}");
 }
 
 #[test]
@@ -149,7 +107,7 @@ fn unknown_rule_is_reported_and_does_not_prevent_a_revocation() {
         .block_on(client.kv().put(stored::kinds::ACL_RULE.key_with_suffix("billing", "read future"), ""))
         .unwrap();
     let (code, _, stderr) = cluster.run_with_input(&["access", "list"], b"");
-    assert!(code != 0 && stderr.contains("read future"), "{stderr}");
+    assert!(code == 0 && stderr.contains("read future"), "{stderr}");
 
     cluster.run_ok(&["access", "revoke", "billing", "admin"]);
     cluster.run_ok(&["access", "revoke", "billing", "--all"]);

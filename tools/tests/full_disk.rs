@@ -123,6 +123,43 @@ fn full_volume_deletes_nothing_and_each_advice_of_check_resumes_the_appends() {
 }
 
 #[test]
+fn one_client_cannot_fill_the_volume() {
+    run_on_small_volume(
+        80,
+        r#"
+        as() { name=$1; shift; "$SEQUOR" --context made/$name.toml "$@"; }
+        "$SEQUOR" certs add-client made hog; "$SEQUOR" certs add-client made shop
+        sequor access grant hog 'append topic:hog, append producer:hog, lock hog'
+        sequor access grant shop 'append topic:orders, read topic:orders, group shop, lock shop, ids shop'
+
+        lines 60M > input
+        as hog append --topic hog --producer hog --batch 2 --in-flight 1 input 2>&1 | grep 'hog has .* bytes on the disk'
+        as hog lock hog -- true
+        await check_reports 'the client hog has [0-9]* bytes on the disk'
+        lines 1M | as shop append --topic orders
+        as shop consumer run shop --topic orders --until-end -- sed -u 's/^{"offset":\([0-9]*\),.*/{"ack":\1}/'
+        as shop lock shop -- true
+        as shop ids allocate shop
+
+        sequor access release hog --yes 2>&1 | grep 'Run `sequor access revoke hog --all` first'
+        sequor access revoke hog --all
+        sequor access release hog 2>&1 | grep 'nothing was released. hog holds .*producer names: 1'
+        sequor access release hog --yes | grep 'producer names  *0  *1  *have written'
+        sequor access release hog --yes --delete-producers | grep 'producer names  *1  *0'
+        sequor topic delete hog --yes
+        await check_reports '^OK:'
+
+        # The old values of one key also stay on disk.
+        sequor access grant hog 'write keys:hog'
+        head -c 900000 /dev/urandom > value
+        while as hog kv put hog - < value 2> error; do :; done
+        grep 'hog has .* bytes on the disk' error
+        lines 1M | as shop append --topic orders
+        "#,
+    );
+}
+
+#[test]
 fn trim_frees_a_disk_without_a_free_byte_although_100_topics_are_interleaved() {
     run_on_small_volume(
         120,
@@ -154,7 +191,7 @@ fn state_at_the_checkpoint_limit_can_be_trimmed_and_made_smaller() {
         serve --set checkpoint_bytes_max=600000
         lines 15M | sequor append
         for _ in $(seq 5); do put_keys; done
-        await check_reports '^WARNING.* bytes in its checkpoint; the limit is 600000'
+        await check_reports '^WARNING.* bytes in the checkpoint; the limit is 600000'
         put_keys
         await check_reports '^CRITICAL.* has reached `checkpoint_bytes_max`'
         if sequor --request-timeout 1s kv put one more; then false; fi

@@ -58,6 +58,7 @@ mod top;
 mod topics;
 mod transactions;
 mod trim;
+mod undecodable_values;
 mod wal;
 mod zombie_lock_holders;
 
@@ -80,6 +81,7 @@ const SECOND_TIER: &[&str] = &[
     "reboot_lock",
     "restored_clusters",
     "rotate",
+    "undecodable_values",
     "run_once",
     "stalled_stdout",
     "supervisor",

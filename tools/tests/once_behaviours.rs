@@ -197,7 +197,7 @@ impl FrontEnd for Library<'_> {
     }
 
     fn state(&self) -> String {
-        let task = self.runtime.block_on(list_tasks(self.client, &self.name)).unwrap().pop();
+        let task = self.runtime.block_on(list_tasks(self.client, &self.name)).unwrap().items.pop();
         let state = task.map_or("absent", |task| match task.state {
             TaskState::Running => "running",
             TaskState::Unknown(_) => "unknown",

@@ -191,6 +191,8 @@ fn operator_finds_and_aborts_an_old_transaction() {
 async fn list_shows_keys_as_owners_and_expired_transactions() {
     let cluster = Cluster::start_single();
     let client = Client::connect(&Config::load(cluster.path("made/context.toml")).unwrap()).await.unwrap();
+    // A failed transaction stays only while its key exists.
+    client.kv().put("a\x1bb", "").await.unwrap();
     for (key, timeout_ms) in [("a\x1bb", 1), ("\0shop\0import\0orders\0", 3_600_000)] {
         let open = Op::Staged(TransactionOwner::Key(key.into()), StagedAction::Open { timeout_ms });
         client.kv().transact(Transaction::new().then(open)).await.unwrap();

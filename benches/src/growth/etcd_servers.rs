@@ -46,6 +46,7 @@ impl EtcdApiServers {
         let mut servers = Self::new(address, cluster.broker_pids());
         let flags = [
             "gateway".to_owned(),
+            "--etcd".to_owned(),
             format!("--listen={address}"),
             format!("--context={}", cluster.context_file_path()?.display()),
         ];

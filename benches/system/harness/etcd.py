@@ -41,7 +41,7 @@ class Sequor(Servers, Cluster):
 
     def set_up(self):
         super().set_up()
-        self.endpoints = [self.start_gateway(name).http for name in self.frontends]
+        self.endpoints = [self.start_gateway(name, "--etcd").http for name in self.frontends]
         self.wait()
 
 

@@ -120,7 +120,7 @@ class SequorClient:
 
     def start_gateway(self):
         self.gateway = self.host.start(f"gateway-{self.host.number}", "sequor", "gateway", "--context", self.context,
-                                       "--listen", self.GATEWAY)
+                                       "--listen", self.GATEWAY, "--etcd")
 
     def connect(self):
         """Starts the gateway that `put` uses, which is a long-lived client. Returns whether it can write."""

@@ -173,6 +173,8 @@ pub struct BrokerCore {
     responses: ResponseQueue,
     retention: RetentionScheduler,
     log_pins: LogPins,
+    /// `None` until the driver reports it.
+    checkpoint_size: Option<leader::CheckpointSize>,
     is_deleting_segments: bool,
     topic_trimmer: TopicTrimmer,
     outgoing_snapshots: OutgoingSnapshots,
@@ -230,6 +232,7 @@ impl BrokerCore {
             responses: ResponseQueue::default(),
             retention: RetentionScheduler::default(),
             log_pins,
+            checkpoint_size: None,
             is_deleting_segments: false,
             topic_trimmer: TopicTrimmer::default(),
             outgoing_snapshots: OutgoingSnapshots::new(),
@@ -264,6 +267,26 @@ impl BrokerCore {
         let principal = Principal::new(certificate, impersonates);
         check_connection_quota(&self.clients, self.state.machine().kv().acl(), &principal)?;
         Ok(self.clients.register(principal))
+    }
+
+    /// Checks that a principal may have one more of this broker's `limit` connections, of which `count` are open.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Rejection::QuotaExceeded`] if the principal has its share of them.
+    pub fn check_connection_share(
+        &self,
+        principal: &Principal,
+        count: u64,
+        limit: u64,
+    ) -> Result<(), Rejection> {
+        rate_limit::check_connection_share(
+            &self.clients,
+            self.state.machine().kv().acl(),
+            principal,
+            count,
+            limit,
+        )
     }
 
     /// Returns how many connections the principal in a certificate may have, or `None` if it has no limit of its own.

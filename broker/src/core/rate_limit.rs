@@ -15,7 +15,7 @@
 
 use std::collections::BTreeMap;
 
-use sequor_protocol::{QuotaKind, Rejection};
+use sequor_protocol::{QuotaKind, Rejection, limits::principal_share};
 use sequor_state::cluster::{
     authorization::{AclTable, Principal},
     quotas::{RETRY_AFTER_MS, quota_exceeded_rejection},
@@ -117,8 +117,31 @@ pub(super) fn check_connection_quota(
 ) -> Result<(), Rejection> {
     let Some(limit) = connection_quota(access, principal) else { return Ok(()) };
     let name = access.quota_owner(principal);
-    let count = clients.all_principals().filter(|other| access.quota_owner(other) == name).count();
-    if (count as u64) < limit {
+    check_connection_count(name, connection_count(clients, access, name), limit)
+}
+
+/// Checks that a principal's share allows one more of this broker's `limit` connections, of which `count` are open.
+pub(super) fn check_connection_share(
+    clients: &ClientRegistry,
+    access: &AclTable,
+    principal: &Principal,
+    count: u64,
+    limit: u64,
+) -> Result<(), Rejection> {
+    let name = access.quota_owner(principal);
+    if access.is_administrator(name) {
+        return Ok(());
+    }
+    let held = connection_count(clients, access, name);
+    check_connection_count(name, held, principal_share(limit, count.saturating_sub(held)))
+}
+
+fn connection_count(clients: &ClientRegistry, access: &AclTable, name: &str) -> u64 {
+    clients.all_principals().filter(|other| access.quota_owner(other) == name).count() as u64
+}
+
+fn check_connection_count(name: &str, held: u64, limit: u64) -> Result<(), Rejection> {
+    if held < limit {
         Ok(())
     } else {
         Err(quota_exceeded_rejection(name, QuotaKind::Connections, limit, RETRY_AFTER_MS))

@@ -29,7 +29,7 @@ impl BrokerCore {
             let report = GetStatusResponse {
                 status: self.status(),
                 hashes: self.state.recent_state_hashes().to_vec(),
-                health: self.health(),
+                health: self.health_for(self.clients.principal(caller.client)),
                 activity: self.activity_stats(now),
                 feature_levels: self.feature_levels(),
                 diverged_followers: self.diverged_followers(),
@@ -115,6 +115,7 @@ impl BrokerCore {
             state_comparison: &self.state_comparison,
             clients: &self.clients,
             log_pins: &self.log_pins,
+            checkpoint_size: self.checkpoint_size.as_ref(),
             outgoing_snapshots: &self.outgoing_snapshots,
             pending_addresses: &self.pending_addresses,
             work_budget: &self.work_budget,

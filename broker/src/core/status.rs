@@ -7,6 +7,7 @@ use sequor_protocol::{
     DivergedFollower, FeatureLevels, Member, Offset, OperationPanicCount, ResourceUsage, ServerHello,
     limits::{CLIENT_NAME_BYTES_MAX, STATUS_QUOTAS_MAX},
 };
+use sequor_state::cluster::authorization::{Principal, RequiredPermission};
 use sequor_state::state_machine::StateMachine;
 
 use super::{
@@ -53,6 +54,21 @@ impl BrokerCore {
         }
     }
 
+    /// Like [`BrokerCore::health`], but without the usage and certificates of other clients unless `principal` may
+    /// read the state.
+    pub(super) fn health_for(&self, principal: &Principal) -> BrokerHealth {
+        let mut health = self.health();
+        let read_state = RequiredPermission::Grant(wire::AclPermission::ReadState);
+        if self.state.machine().check_access(principal, &[read_state]).is_err() {
+            let own_name = self.state.machine().kv().acl().quota_owner(principal);
+            health.usage.retain(|usage| usage.client.as_deref().is_none_or(|client| client == own_name));
+            health.certificates.retain(
+                |certificate| !matches!(&certificate.kind, wire::CertificateKind::Client(name) if name != own_name),
+            );
+        }
+        health
+    }
+
     /// Returns this broker's version, uptime and load.
     pub(super) fn activity_stats(&self, now: MonotonicTime) -> BrokerActivityStats {
         let memory = self.host_stats.memory_usage.as_ref().map(|usage| usage.count);
@@ -70,14 +86,15 @@ impl BrokerCore {
         self.replica.clock_status()
     }
 
-    /// Returns the usage of the cluster's limits, and of the quotas that are closest to their limits. The list is
-    /// capped because a status is not paginated.
+    /// Returns the usage of the cluster's limits, and of the quotas and shares that are closest to their limits. The
+    /// list is capped because a status is not paginated.
     fn limit_and_quota_usage(&self) -> Vec<ResourceUsage> {
         let all = self
             .state
             .machine()
             .resource_usage()
             .into_iter()
+            .chain(self.disk_shares())
             .chain(self.host_stats.checkpoint_size_usage.clone())
             .chain(self.host_stats.memory_usage.clone());
         let (mut of_clients, mut usage): (Vec<_>, Vec<_>) = all.partition(|usage| usage.client.is_some());
@@ -94,6 +111,18 @@ impl BrokerCore {
             usage.push(of_client);
         }
         usage
+    }
+
+    /// Returns the size of each principal's records, with its share of this broker's disk.
+    fn disk_shares(&self) -> impl Iterator<Item = ResourceUsage> {
+        let state = self.state.machine();
+        let with_share =
+            state.record_bytes_by_client().filter(|(client, _)| !state.kv().acl().is_administrator(client));
+        with_share.filter_map(|(client, count)| {
+            let disk = self.replica.volume.usage()?;
+            let limit = wire::limits::principal_share(disk.limit, disk.count.saturating_sub(count));
+            Some(ResourceUsage { client: Some(client.to_owned()), count, limit, ..disk })
+        })
     }
 
     /// Returns the feature level of the cluster, and the highest one that this broker supports.

@@ -31,6 +31,7 @@ use std::{
 use bytes::Bytes;
 use sequor_protocol::{
     BrokerId, BrokerStatus, ClockStatus, DivergedFollower, Response, SegmentResourceKind, SpacePressure,
+    limits::STATUS_CERTIFICATES_MAX,
 };
 use sequor_transport::close_codes::CloseCode;
 use sequor_wal::{
@@ -392,12 +393,16 @@ impl<'a> BrokerEventLoop<'a> {
 
     fn update_monitor(&mut self, core: &mut BrokerCore, status: BrokerStatus) {
         let broker = &self.broker;
-        let credentials = broker.network().credentials();
+        let certificate_expiries = broker.certificate_expiries();
         let callers = broker.connection_stats(self.peers.duplicate_processes());
         let (disk_space, memory_usage) = self.monitor.disk_and_memory_usage();
         core.set_host_stats(IoDriverStats {
             disk_space,
-            certificate_expiries: credentials.certificate_expiries(),
+            certificate_expiries: certificate_expiries
+                .iter()
+                .take(STATUS_CERTIFICATES_MAX)
+                .cloned()
+                .collect(),
             connections: callers.clone(),
             memory_usage: memory_usage.clone(),
             fsync_latency: self.fsync_latency.summary(),
@@ -426,8 +431,7 @@ impl<'a> BrokerEventLoop<'a> {
             subscriber_count: core.subscriber_count() as u64,
             rejected_connection_counts: broker.rejected_connections().counts_by_reason(),
             is_connected_by_peer: self.peers.is_connected_by_peer(),
-            certificate_expiries: credentials.certificate_expiries(),
-            client_cert_expiries: broker.client_cert_expiries(),
+            certificate_expiries,
             fsync_latency: self.fsync_latency,
             iteration_durations: broker.loop_timer().histogram(),
             request_latencies: broker.request_latencies(),

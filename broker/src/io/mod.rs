@@ -198,7 +198,7 @@ pub(crate) async fn run_on_host(
             }
         });
 
-        match repair_result.await {
+        match Box::pin(repair_result).await {
             None => return Ok(()),
             Some(Ok(())) => {
                 repaired = Some(fault);

@@ -6,7 +6,7 @@
 
 use std::{
     cell::{Cell, RefCell},
-    collections::{BTreeMap, HashMap},
+    collections::HashMap,
     fmt,
     net::SocketAddr,
     pin::Pin,
@@ -18,9 +18,11 @@ use std::{
 use quinn::{Connecting, ConnectionError, Endpoint, Incoming, ServerConfig};
 use rustls::pki_types::CertificateDer;
 use sequor_protocol::{
-    BrokerId, ConnectionRejectReason, ConnectionStats, DuplicateProcess, Rejection, Request, RequestMetadata,
-    Response, ServerHello, StreamKind,
+    BrokerId, CertificateExpiry, CertificateKind, ConnectionRejectReason, ConnectionStats, DuplicateProcess,
+    Rejection, Request, RequestMetadata, Response, ServerHello, StreamKind,
 };
+use sequor_state::cluster::authorization::Principal;
+use sequor_transport::client_certificates::{CertificateInUse, ClientCertificates};
 use sequor_transport::{
     address::Address,
     close_codes::CloseCode,
@@ -158,8 +160,7 @@ pub(super) struct Broker {
     /// Connected clients.
     pub(super) connected_clients: Gauge,
     rejected_connections: RefCell<RejectionLog>,
-    /// The number of connections that use each client certificate, keyed by its expiry time and common name.
-    connection_count_by_cert: RefCell<BTreeMap<(u64, String), usize>>,
+    client_certificates: ClientCertificates,
 }
 
 impl Broker {
@@ -195,7 +196,7 @@ impl Broker {
             pending_handshakes: Gauge::default(),
             connected_clients: Gauge::default(),
             rejected_connections: RefCell::default(),
-            connection_count_by_cert: RefCell::default(),
+            client_certificates: ClientCertificates::default(),
         })
     }
 
@@ -266,20 +267,20 @@ impl Broker {
         impersonates: Option<&str>,
     ) -> Result<ConnectedClient, Rejection> {
         let name = certificate_common_name(chain);
-        let registered = self.core().register_client(&name, impersonates);
+        // The gauge already counts this connection.
+        let open_count = self.connected_clients.count().saturating_sub(1) as u64;
+        let principal = Principal::new(&name, impersonates);
+        let checked =
+            self.core().check_connection_share(&principal, open_count, self.network.clients_max as u64);
+        let registered = checked.and_then(|()| self.core().register_client(&name, impersonates));
         let id = registered.inspect_err(|_| {
             self.record_rejected_connection(
                 ConnectionRejectReason::QuotaExceeded,
                 impersonates.unwrap_or(&name),
             );
         })?;
-        let certificate_expiry_and_name = (chain_expiry_unix_secs(chain).unwrap_or(0), name);
-        *self
-            .connection_count_by_cert
-            .borrow_mut()
-            .entry(certificate_expiry_and_name.clone())
-            .or_default() += 1;
-        Ok(ConnectedClient { broker: Rc::clone(self), id, certificate_expiry_and_name })
+        let certificate = self.client_certificates.register(name, chain_expiry_unix_secs(chain).unwrap_or(0));
+        Ok(ConnectedClient { broker: Rc::clone(self), id, _certificate: certificate })
     }
 
     /// Returns whether the connection limit admits one more client with this certificate.
@@ -317,10 +318,13 @@ impl Broker {
         }
     }
 
-    /// Returns the certificates of connected clients, soonest expiry first, as pairs of expiry time (Unix seconds) and
-    /// client name.
-    pub(super) fn client_cert_expiries(&self) -> Vec<(u64, String)> {
-        self.connection_count_by_cert.borrow().keys().take(REPORTED_CERTIFICATES_MAX).cloned().collect()
+    /// Returns the broker's certificates, and those of its clients that expire first.
+    pub(super) fn certificate_expiries(&self) -> Vec<CertificateExpiry> {
+        let mut all = self.network.credentials().certificate_expiries();
+        let clients = self.client_certificates.first_to_expire(REPORTED_CERTIFICATES_MAX, Instant::now());
+        let of_client = |(expires, name)| CertificateExpiry { kind: CertificateKind::Client(name), expires };
+        all.extend(clients.into_iter().map(of_client));
+        all
     }
 
     /// Charges a request against the client's quota, before the request is decoded.
@@ -522,16 +526,11 @@ impl fmt::Debug for Broker {
 pub(super) struct ConnectedClient {
     broker: Rc<Broker>,
     pub(super) id: ClientId,
-    certificate_expiry_and_name: (u64, String),
+    _certificate: CertificateInUse,
 }
 
 impl Drop for ConnectedClient {
     fn drop(&mut self) {
-        let mut certificates = self.broker.connection_count_by_cert.borrow_mut();
-        if let Some(count) = certificates.get_mut(&self.certificate_expiry_and_name) {
-            *count -= 1;
-        }
-        certificates.retain(|_, count| *count > 0);
         // If a task panicked while it used the core, the core stays borrowed and need not be notified.
         if let Ok(mut core) = self.broker.core.try_borrow_mut() {
             core.unregister_client(self.id);

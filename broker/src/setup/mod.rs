@@ -113,13 +113,22 @@ impl ClusterDir {
     where
         A: Clone + Into<Address>,
     {
+        let settings = ClusterWideSettings { default_retention, ..ClusterWideSettings::default() };
+        Self::create_with_settings(path, addresses, validity, settings)
+    }
+
+    pub(crate) fn create_with_settings<A: Clone + Into<Address>>(
+        path: &Path,
+        addresses: &[A],
+        validity: CertificateValidity,
+        settings: ClusterWideSettings,
+    ) -> Result<Self, SetupError> {
         Self::create_with_data(
             path,
             addresses,
             validity,
             InitialClusterData::Empty,
             |initial_config, directories| {
-                let settings = ClusterWideSettings { default_retention, ..*initial_config.settings() };
                 let initial_config = &InitialClusterConfig::new(initial_config.members().to_vec(), settings)?;
                 directories
                     .iter()

@@ -10,6 +10,7 @@ use std::{
 use rustix::fs::statvfs;
 use sequor_client::Address;
 use sequor_protocol::BrokerId;
+use sequor_state::cluster::initial_state::ClusterWideSettings;
 use sequor_transport::quic;
 use tempfile::TempDir;
 
@@ -17,7 +18,7 @@ use super::{cluster::Cluster, error::ClusterError};
 use crate::{
     config::{self, Config, PartialConfig},
     platform,
-    setup::{ClusterDir, broker_addresses, config_templates::listen_address},
+    setup::{CertificateValidity, ClusterDir, broker_addresses, config_templates::listen_address},
 };
 
 /// Default number of brokers: the smallest cluster that survives the loss of one.
@@ -45,6 +46,7 @@ pub struct ClusterBuilder {
     first_http_address: Option<SocketAddr>,
     config_overrides: PartialConfig,
     config_defaults: PartialConfig,
+    cluster_settings: ClusterWideSettings,
     timeout: Duration,
 }
 
@@ -76,6 +78,7 @@ impl ClusterBuilder {
             first_http_address: None,
             config_overrides,
             config_defaults: PartialConfig::default(),
+            cluster_settings: ClusterWideSettings::default(),
             timeout: DEFAULT_TIMEOUT,
         }
     }
@@ -120,6 +123,18 @@ impl ClusterBuilder {
     /// Sets fallback values for the configuration keys that are in neither the settings nor the configuration files.
     pub fn config_defaults(mut self, defaults: PartialConfig) -> Self {
         self.config_defaults = defaults;
+        self
+    }
+
+    /// Sets the maximum number of producer names of a new cluster. Default: 1,000,000.
+    pub fn producers_max(mut self, names: u64) -> Self {
+        self.cluster_settings.producers_max = names;
+        self
+    }
+
+    /// Lowers the limit of each table that the principals of a new cluster share, such as its leases and its topics.
+    pub fn table_items_max(mut self, items: u64) -> Self {
+        self.cluster_settings.table_items_max = items;
         self
     }
 
@@ -169,7 +184,11 @@ impl ClusterBuilder {
                 let sockets = self.bind_sockets()?;
                 let addresses = sockets.iter().map(|(address, _)| address.clone()).collect::<Vec<_>>();
                 let sockets = sockets.into_iter().map(|(_, socket)| socket).collect();
-                (ClusterDir::create(&path, &addresses)?, sockets)
+                let validity = CertificateValidity::default();
+                (
+                    ClusterDir::create_with_settings(&path, &addresses, validity, self.cluster_settings)?,
+                    sockets,
+                )
             }
         };
 

@@ -14,6 +14,7 @@
 //! 12 groups        consumer groups, and the records that were counted for them
 //! 13 topics        the newest topic id, the retention rules and the removals; then each topic with its extents
 //! 16 staging       the staged transactions, with their runs
+//! 19 principals    the names of the owners of items
 //! ```
 //!
 //! The state before the first entry has only sections 1 and 2, and the feature level (`sections.rs`).
@@ -32,7 +33,7 @@ use super::{state_hash::StateHash, state_machine::StateMachine};
 use crate::{
     append::{consumer_group_lag::ConsumerGroupTable, producer_table::ProducerTable},
     catch_panic::{self, CaughtPanic},
-    cluster::initial_state::InitialClusterConfig,
+    cluster::{initial_state::InitialClusterConfig, ownership::PrincipalTable},
     keys::{fences::FenceTable, kv::KvView},
     leases::{sessions::SessionTable, txn_deduplication::IdempotencyKeys},
     ops::WindowStart,
@@ -52,6 +53,7 @@ const IDEMPOTENCY_KEYS: Section = Section::new(10, &[]);
 const GROUPS: Section = Section::new(12, &[]);
 const TOPICS: Section = Section::new(13, &[]);
 const STAGING: Section = Section::new(16, &[]);
+const PRINCIPALS: Section = Section::new(19, &[]);
 
 #[derive(Debug, Serialize, Deserialize)]
 struct CheckpointCounters {
@@ -122,6 +124,7 @@ impl StateMachine {
             GROUPS.encode(level, &self.groups.to_checkpoint()),
             TOPICS.encode_with_blocks(level, (topics_header, vec![topics])),
             STAGING.encode(level, &self.staging.to_checkpoint()),
+            PRINCIPALS.encode(level, &self.principals.to_checkpoint()),
         ]);
         sections
     }
@@ -172,6 +175,7 @@ impl StateMachine {
             groups: ConsumerGroupTable::from_checkpoint(reader.take(GROUPS)?),
             idempotency_keys: IdempotencyKeys::from_checkpoint(reader.take(IDEMPOTENCY_KEYS)?),
             staging: StagingTable::from_checkpoint(reader.take(STAGING)?),
+            principals: PrincipalTable::from_checkpoint(&reader.take::<Vec<String>>(PRINCIPALS)?),
             ..initial
         };
 
@@ -216,5 +220,6 @@ impl StateMachine {
         .0
         .wrapping_add(self.groups.state_hash().0)
         .wrapping_add(self.staging.state_hash().0)
+        .wrapping_add(self.principals.state_hash().0)
     }
 }

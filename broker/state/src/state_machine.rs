@@ -14,11 +14,9 @@
 use std::{borrow::Cow, ops::Range, sync::Arc};
 
 use sequor_protocol::{
-    AppendResponse, GroupLag, KeyRange, LimitedResourceKind, Offset, OffsetSpan, OpenSessionRequest,
-    ProducerId, Rejection, ResourceUsage, Response, Revision, Sequence, SequenceOutcome, SessionPurpose,
-    Token, TopicError, UNNAMED_TOPIC,
+    AppendResponse, GroupLag, KeyRange, Offset, OffsetSpan, OpenSessionRequest, ProducerId, Rejection,
+    Response, Revision, Sequence, SequenceOutcome, Token, TopicError, UNNAMED_TOPIC,
     batch::Batch,
-    limits::FENCES_MAX,
     stored::{KeyKind, StoredValue},
 };
 use sequor_wal::Index;
@@ -32,7 +30,11 @@ use crate::{
         producer_state::ProducerEntry,
         producer_table::{AppendDedupResult, ProducerTable},
     },
-    cluster::{initial_state::InitialClusterConfig, members::ClusterMembership},
+    cluster::{
+        initial_state::InitialClusterConfig,
+        members::ClusterMembership,
+        ownership::{PrincipalId, PrincipalTable},
+    },
     keys::{
         evaluated_txn::Commit,
         fences::{FenceTable, next_fencing_token},
@@ -40,7 +42,7 @@ use crate::{
     },
     leases::{
         sessions::SessionTable,
-        txn_deduplication::{CommittedTxn, IDEMPOTENCY_KEYS_MAX, IdempotencyKeys},
+        txn_deduplication::{CommittedTxn, IdempotencyKeys},
     },
     ops::WindowStart,
     staging::table::StagingTable,
@@ -58,8 +60,7 @@ const URGENT_RECLAIM_MS: u64 = 300_000;
 /// 2. `id_counter` never decreases. Each new producer or session id is allocated by incrementing it.
 /// 3. `log_time_ms` is that of the last applied entry, and never decreases.
 /// 4. The anonymous producers are exactly those in `sessions`.
-/// 5. `producers` holds at most as many names as the settings allow. When it is full, it rejects new names and evicts
-///    none.
+/// 5. `principals` has the owner of each item.
 /// 6. `trim_target`, the offset of `window_start` and `end_offset` ascend in this order, and never decrease.
 #[derive(Clone, Debug)]
 pub struct StateMachine {
@@ -84,6 +85,9 @@ pub struct StateMachine {
     pub(crate) fences: FenceTable,
     pub(crate) groups: ConsumerGroupTable,
     pub(crate) idempotency_keys: IdempotencyKeys,
+    pub(crate) principals: PrincipalTable,
+    /// The principal whose write is being applied. It is not in a checkpoint, because each entry resets it.
+    pub(crate) entry_principal: PrincipalId,
     /// Raft index of the last trim or value rewrite, which made old segments deletable. 0 if that entry is in the
     /// checkpoint that this broker started from.
     pub(crate) last_reclaim_index: Index,
@@ -120,6 +124,7 @@ impl StateMachine {
                 StateHash::of_value(&initial_config.members()).0,
                 initial_config.settings().producers_max,
                 initial_config.settings().topics_max,
+                initial_config.settings().table_items_max,
                 initial_config.settings().batch_chain_bytes_max.into(),
             ]),
             feature_level: initial_config.settings().feature_level,
@@ -140,6 +145,8 @@ impl StateMachine {
             fences: FenceTable::default(),
             groups: ConsumerGroupTable::default(),
             idempotency_keys: IdempotencyKeys::default(),
+            principals: PrincipalTable::default(),
+            entry_principal: PrincipalId::ADMINISTRATOR,
             last_reclaim_index: 0,
             last_abort_index: 0,
             urgent_reclaim_deadline_ms: 0,
@@ -184,6 +191,7 @@ impl StateMachine {
         self.log_time_ms = self.log_time_ms.max(log_time_ms);
         self.entry_index = index;
         self.entry_wall_ms = wall_ms;
+        self.entry_principal = PrincipalId::ADMINISTRATOR;
         self.producers.remove_trimmed_chains(self.window_start.offset);
         self.kv.compact_expired_versions(self.log_time_ms);
         self.idempotency_keys.remove_expired(self.log_time_ms);
@@ -253,15 +261,6 @@ impl StateMachine {
     #[must_use]
     pub fn staging(&self) -> &StagingTable {
         &self.staging
-    }
-
-    /// Checks that there is room for this many new topics.
-    pub(crate) fn check_room_for_topics(&self, new: usize) -> Result<(), Rejection> {
-        let limit = self.initial_config.settings().topics_max;
-        if (self.topics.len() + new) as u64 > limit {
-            return Err(Rejection::TooMany { of: LimitedResourceKind::Topics, limit });
-        }
-        Ok(())
     }
 
     /// Clears the producer table. Only an injected bug calls this.
@@ -351,39 +350,6 @@ impl StateMachine {
         self.groups.lags(keys, self, log_time_ms)
     }
 
-    /// Returns the current usage of each cluster limit, and of each principal's key size quota.
-    #[must_use]
-    pub fn resource_usage(&self) -> Vec<ResourceUsage> {
-        let usage = |of, count, limit| ResourceUsage { of, client: None, count, limit };
-        let sessions = SessionPurpose::ALL
-            .map(|it| usage(it.resource_kind(), self.sessions.count(it) as u64, it.sessions_max() as u64));
-        let names_max = self.initial_config.settings().producers_max;
-        let names = usage(LimitedResourceKind::Names, self.producers.len() as u64, names_max);
-        let fences = usage(LimitedResourceKind::Fences, self.fences.len() as u64, FENCES_MAX as u64);
-        let once = usage(
-            LimitedResourceKind::IdempotencyKeys,
-            self.idempotency_keys.len() as u64,
-            IDEMPOTENCY_KEYS_MAX as u64,
-        );
-
-        let keys = self.kv.acl().key_size_quotas().map(|(client, keys, limit)| {
-            let client = Some(client.to_owned());
-            ResourceUsage {
-                of: LimitedResourceKind::KeyBytes,
-                client,
-                count: self.kv.quota_bytes_used(keys),
-                limit,
-            }
-        });
-
-        let topics = usage(
-            LimitedResourceKind::Topics,
-            self.topics.len() as u64,
-            self.initial_config.settings().topics_max,
-        );
-        sessions.into_iter().chain([names, topics, fences, once]).chain(keys).collect()
-    }
-
     /// Returns the outcome of one sequence number of a producer.
     ///
     /// # Errors
@@ -450,6 +416,7 @@ impl StateMachine {
                     request_digest: commit.request_digest,
                     outcome: commit.outcome(),
                     end_offset: self.end_offset,
+                    owner: self.entry_principal,
                 };
                 self.idempotency_keys.insert(once, recorded);
             }
@@ -462,10 +429,12 @@ impl StateMachine {
         };
         self.groups.apply_commit(commit, end_of, self.topics.removals().upper_bound().end, self.log_time_ms);
         let token = next_fencing_token(commit.base_revision);
-        commit
-            .fence_changes
-            .iter()
-            .for_each(|(scope, lease)| self.fences.set_or_remove(scope, *lease, token));
+        for (scope, lease) in &commit.fence_changes {
+            match lease {
+                Some(lease) => self.fences.set(scope, *lease, token, self.entry_principal),
+                None => self.fences.remove(scope),
+            }
+        }
     }
 
     /// Builds the response to an append. `start` is the first contiguous offset range of the records, and `rest` holds

@@ -112,7 +112,7 @@ fn peer_seeds() -> Vec<Seed> {
             purpose: SessionPurpose::Writer,
             requested_id: None,
         }),
-        Request::Retire(RetireRequest { producer: id, epoch: Epoch(1), delete: false }),
+        Request::Retire(RetireRequest { producer: id, epoch: Epoch(1), delete: false, if_next: None }),
     ];
     for request in requests {
         cluster.send(request);

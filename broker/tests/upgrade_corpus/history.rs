@@ -22,6 +22,8 @@ use sequor_state::{
 use sequor_wal::{Entry, EntryKind};
 
 use super::{SAMPLE, golden_samples};
+use sequor_client::protocol::{ReleaseCursor, ReleaseRequest};
+
 use crate::{
     manual_cluster::{append_request, batch, genesis, open_request},
     staged_storage::stage_request,
@@ -38,6 +40,8 @@ pub(super) struct History {
     pub(super) entries: Vec<Entry>,
     /// One line for each entry, with its state hash and its first operation.
     pub(super) hashes: String,
+    /// The principal that sends the next requests.
+    principal: Principal,
 }
 
 impl History {
@@ -46,12 +50,18 @@ impl History {
         let state =
             StateMachine::new(&InitialClusterConfig::new(genesis().members().to_vec(), settings).unwrap());
         let first = Entry { index: 1, term: 1, kind: EntryKind::Normal, data: Bytes::new() };
-        let mut history = Self { hashes: format!("{:016x}\n", state.hash()), state, entries: vec![first] };
+        let mut history = Self {
+            hashes: format!("{:016x}\n", state.hash()),
+            state,
+            entries: vec![first],
+            principal: Principal::administrator(),
+        };
 
         history.add_producers();
         history.add_sessions();
         history.add_topics();
         history.add_staged_transactions();
+        history.add_release();
         history.add_members();
         history.add_keys();
         history
@@ -78,6 +88,7 @@ impl History {
             state.apply(effect).unwrap();
         };
         let changes = state.auditable_changes(&Principal::administrator(), &effects);
+        effects.splice(..0, state.build_set_principal_effect(&self.principal));
         effects.iter_mut().for_each(|effect| apply(state, effect));
         if let Some(mut audit) =
             state.build_audit_effect(&Principal::administrator(), wall_ms.cast_signed(), changes)
@@ -120,6 +131,17 @@ impl History {
         self.request(self.txn_request(ops.into_iter().collect()))
     }
 
+    /// Creates items as two principals, and releases those of the first.
+    fn add_release(&mut self) {
+        for name in ["revoked", "shop"] {
+            self.principal = Principal::new(name, None);
+            self.request(open_request(name));
+        }
+        self.principal = Principal::administrator();
+        let from = Some(ReleaseCursor::Producers(String::new()));
+        self.request(ReleaseRequest { principal: "revoked".into(), deletes_producers: false, from });
+    }
+
     fn add_producers(&mut self) {
         let epoch = Epoch(1);
         for name in ["writer", "retired", "deleted", "reopened"] {
@@ -130,8 +152,8 @@ impl History {
             instance: Instance([99; 16]),
             expected_epoch: epoch,
         });
-        self.request(RetireRequest { producer: ProducerId(2), epoch, delete: false });
-        self.request(RetireRequest { producer: ProducerId(3), epoch, delete: true });
+        self.request(RetireRequest { producer: ProducerId(2), epoch, delete: false, if_next: None });
+        self.request(RetireRequest { producer: ProducerId(3), epoch, delete: true, if_next: None });
         self.request(AnnotateRequest { producer: WRITER, note: "orders.csv".into() });
         self.request(append_request(WRITER, 0, "a record"));
         self.request(ResolveRequest { producer: WRITER, epoch, sequence: Sequence(2), abort: true });

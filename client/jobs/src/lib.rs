@@ -19,6 +19,8 @@ mod reboot_lock;
 mod stored_types;
 mod task;
 
+pub use sequor_client::Listing;
+
 #[cfg(feature = "cron")]
 pub use self::cron::*;
 pub use self::{

@@ -326,7 +326,8 @@ async fn run_operator(harness: Harness, client: Client) {
         };
         let unread = harness.unprocessed().into_iter().min().filter(|_| !is_lossy);
         // The checker would not learn what a member has skipped if its join then fails.
-        let is_revived = client.groups().list().await.unwrap().iter().any(|group| group.starts_at_first);
+        let is_revived =
+            client.groups().list().await.unwrap().items.iter().any(|group| group.starts_at_first);
         if !(is_lossy && is_revived) {
             client.call(TrimRequest { before: unread.unwrap_or(read), reclaim_now: true }).await.unwrap();
         }

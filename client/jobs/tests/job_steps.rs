@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use sequor_client::{KvError, LockError};
+use sequor_client::LockError;
 use sequor_jobs::{
     CHUNKED_VALUE_BYTES_MAX, CheckOutcome, JobRunHandle, JobStepRunner, RetryPolicy, TaskAction, TaskAttempt,
     TaskError, TaskResolution, TaskResult, TaskState, WorkOutcome, list_runs,
@@ -151,6 +151,6 @@ fn undecodable_step_or_run_is_an_error_that_names_its_key() {
 
         let key = "\0job\0run\0job\0one";
         client.kv().put(key, "\x09").await.unwrap();
-        assert!(matches!(list_runs(&client, None).await, Err(KvError::Decode(error)) if error.key == key));
+        assert_eq!(list_runs(&client, None).await.unwrap().decode_errors[0].key, key);
     });
 }

@@ -239,7 +239,7 @@ fn expired_and_deleted_tasks_leave_no_keys() {
         let _running = start(client.once("a/running")).await;
         assert_eq!(delete_tasks(&client, "a/").await.unwrap(), DeletedTasks { deleted: 302, kept_count: 2 });
         assert_eq!((task_keys(&client, "a/").await, task_keys(&client, "b").await), (4, 3));
-        let unknown = unknown_tasks(&client, "").await.unwrap();
+        let unknown = unknown_tasks(&client, "").await.unwrap().items;
         assert_eq!(unknown.iter().map(|task| &*task.name).collect::<Vec<_>>(), ["a/unknown"]);
         assert!(matches!(delete_tasks(&client, "").await, Err(TaskUpdateError::EmptyPrefix)));
     });
@@ -258,9 +258,9 @@ fn new_task_costs_two_entries_and_leaves_no_lease() {
         assert_eq!(entries().await - before, 100);
 
         try_join_all((0..2000).map(|number| succeed(client.once(format!("many/{number}"))))).await.unwrap();
-        assert_eq!(client.locks().holders_with_prefix("").await.unwrap(), []);
+        assert_eq!(client.locks().holders_with_prefix("").await.unwrap().items, []);
         let running = start(client.once("last")).await;
-        let lease = client.locks().holders_with_prefix("").await.unwrap()[0].1.lease;
+        let lease = client.locks().holders_with_prefix("").await.unwrap().items[0].1.lease;
         running.release().await.unwrap();
         sleep(11 * SECOND).await;
         let renewal = client.call(KeepAliveRequest { sessions: vec![lease.into()] }).await.unwrap();
@@ -300,6 +300,6 @@ fn lock_whose_release_failed_becomes_free_while_its_lease_lives_on() {
         process.reconnect();
         succeed(other.once("released").retry_on_any().wait(60 * SECOND)).await.unwrap();
         assert!(!running.validity().remaining().is_zero());
-        assert_eq!(other.locks().holders_with_prefix("").await.unwrap().len(), 1);
+        assert_eq!(other.locks().holders_with_prefix("").await.unwrap().items.len(), 1);
     });
 }

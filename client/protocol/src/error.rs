@@ -272,7 +272,8 @@ pub enum Rejection {
     },
     /// The request writes to a fenced scope without a valid fencing token.
     #[error(
-        "a fence protects {scope}: writes need fencing token {token}{}",
+        "a fence protects {scope}: writes need {}{}",
+        if token.0 == 0 { "its holder's fencing token".to_owned() } else { format!("fencing token {token}") },
         if *.is_held {
             ""
         } else {
@@ -282,7 +283,7 @@ pub enum Rejection {
     FencingTokenRequired {
         /// The fenced scope.
         scope: FenceScope,
-        /// The fencing token that the fence requires.
+        /// The fencing token that the fence requires, or 0 if the client may not look up the fence.
         token: Token,
         /// Whether the lease of the fence's holder is alive.
         is_held: bool,
@@ -308,7 +309,7 @@ pub enum Rejection {
     PermissionDenied {
         /// The name in the client's certificate.
         client: String,
-        /// The ACL rule that would allow the request.
+        /// The ACL rule that would allow the request. It is empty if the client has no rule, and any rule would.
         missing_rule: String,
     },
     /// The client tried to impersonate an administrator.
@@ -329,18 +330,17 @@ pub enum Rejection {
         /// How long to wait before a retry, in milliseconds.
         retry_after_ms: u64,
     },
-    /// The write would exceed the client's storage quota for keys.
+    /// The write would exceed the client's storage quota for keys or records.
     #[error(
-        "nothing was written: the keys that {client} may write would use {bytes} bytes, which exceeds the quota \
-         `{limit}`. Delete keys, or ask an administrator to raise the quota with `sequor access grant {client} \
-         'limit keys:…'`"
+        "nothing was written: {client} would store {bytes} bytes, which exceeds its quota `{limit}`. Delete data, or \
+         ask an administrator to raise the quota with `sequor access grant {client}`"
     )]
     StorageQuotaExceeded {
         /// The client's name.
         client: String,
         /// The ACL rule that defines the quota.
         limit: String,
-        /// The size that the keys and values would have, in bytes.
+        /// The size that the keys and values, or the records, would have in bytes.
         bytes: u64,
     },
     /// An add op targets a key that is not a counter, or the sum would be out of range.
@@ -453,6 +453,40 @@ pub enum Rejection {
         /// The first offset of the brokers' window.
         first: Offset,
     },
+    /// A transaction would store an invalid value in a key of a lock, a consumer group or an id sequence.
+    #[error(
+        "nothing was written: the key {} is not valid: {reason}. See docs/stored-values.md",
+        .key.escape_ascii()
+    )]
+    InvalidStoredValue {
+        /// The key.
+        key: Bytes,
+        /// The rule that the key or its value breaks.
+        reason: String,
+    },
+    /// The client holds its [share](crate::limits::principal_share) of a limit that all clients share.
+    #[error(
+        "{client} has {count} {of}, and its share is {limit}. The rest is reserved for other clients: {}",
+        .of.cleanup_advice()
+    )]
+    ShareExceeded {
+        /// The client's name.
+        client: String,
+        /// The kind of resource.
+        of: LimitedResourceKind,
+        /// The amount that the client holds.
+        count: u64,
+        /// The amount that the client may hold while the other clients keep theirs.
+        limit: u64,
+    },
+    /// The resources of a principal cannot be released, because it may still use them.
+    #[error(
+        "nothing was released: {client} still has access. Run `sequor access revoke {client} --all` first"
+    )]
+    PrincipalHasRules {
+        /// The name of the principal.
+        client: String,
+    },
     /// A rejection that only a newer protocol version knows. This variant must stay last, because the others are
     /// numbered by their position.
     #[error("{text}")]
@@ -497,6 +531,8 @@ impl Rejection {
             | Self::SessionExpired
             | Self::UnknownProducer
             | Self::TooMany { .. }
+            | Self::ShareExceeded { .. }
+            | Self::PrincipalHasRules { .. }
             | Self::TooManyAborts { .. }
             | Self::ResponseTooLarge { .. }
             | Self::TtlOutOfRange { .. }
@@ -523,6 +559,7 @@ impl Rejection {
             | Self::CannotImpersonateAdmin { .. }
             | Self::StorageQuotaExceeded { .. }
             | Self::InvalidCounter { .. }
+            | Self::InvalidStoredValue { .. }
             | Self::Internal { .. }
             | Self::TimelineMismatch { .. } => RetryClass::Permanent,
         }
@@ -554,6 +591,12 @@ impl Rejection {
 fn permission_denied_message(client: &str, missing_rule: &str) -> String {
     if client.is_empty() {
         return "permission denied: the client's certificate must have exactly one common name".into();
+    }
+    if missing_rule.is_empty() {
+        return format!(
+            "permission denied: {client} has no ACL rules. Ask an administrator to grant some: `sequor access explain \
+             {client} -- COMMAND` shows those that a command needs"
+        );
     }
     let narrower = if missing_rule.ends_with(" *") { ", or with a name instead of `*`" } else { "" };
     format!(
@@ -823,7 +866,7 @@ impl std::fmt::Display for InvalidRequestPart {
             Self::Transaction => "transaction",
             Self::Revision => "revision",
             Self::Scope => "scope: keys that start with a zero byte cannot be fenced",
-            Self::Fence => "transaction: to set or remove a fence, it must also put a key",
+            Self::Fence => "transaction: to set a fence, it must also put a key",
             Self::LeaseKeys => "the total size of the keys attached to one lease",
             Self::Sessions => "list of sessions",
             Self::Member => "id or address of a member",

@@ -37,6 +37,17 @@ impl FenceScope {
         }
     }
 
+    /// Returns the scope as ACL rules and the command line write it, such as `topic:orders` or `keys:deploy/`.
+    #[must_use]
+    pub fn qualified_name(&self) -> String {
+        match self {
+            Self::Prefix(prefix) => format!("keys:{}", String::from_utf8_lossy(prefix)),
+            Self::Producer(name) => format!("producer:{name}"),
+            Self::Log => "log".to_owned(),
+            Self::Topic(name) => format!("topic:{name}"),
+        }
+    }
+
     /// Returns the length of the scope's name or prefix in bytes.
     #[must_use]
     pub fn name_len(&self) -> usize {

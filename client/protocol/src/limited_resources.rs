@@ -18,7 +18,7 @@ pub enum LimitedResourceKind {
     Writers,
     /// Producer names, including retired ones.
     Names,
-    /// Fenced scopes.
+    /// Fenced scopes other than producer names.
     Fences,
     /// Idempotency keys of transactions that may still be retried.
     IdempotencyKeys,
@@ -37,6 +37,13 @@ pub enum LimitedResourceKind {
     MemoryBytes,
     /// Retention rules, including the cluster's default.
     RetentionRules,
+    /// Fenced producer names, as each elected producer and consumer group has one.
+    ProducerFences,
+    /// The stored size of the records that a client has written, if it has a
+    /// [`QuotaKind::Records`](super::QuotaKind::Records) quota.
+    RecordBytes,
+    /// The retained records and values on the leader's disk.
+    DiskBytes,
 }
 
 impl LimitedResourceKind {
@@ -57,10 +64,16 @@ impl LimitedResourceKind {
             Self::Names => {
                 "`sequor producer list` shows them, and `sequor producer retire --delete` removes one"
             }
-            Self::Fences => {
-                "`sequor fence list` shows them, and `sequor fence remove` removes one. `sequor consumer delete` \
-                 removes a consumer group with its fence"
+            Self::Fences => "`sequor fence list` shows them, and `sequor fence remove` removes one",
+            Self::ProducerFences => {
+                "`sequor fence list` shows them. `sequor producer retire` removes that of a finished election, and \
+                 `sequor consumer delete` that of a group"
             }
+            Self::RecordBytes => {
+                "shorten a retention, trim a topic, or raise the client's `limit records` quota with `sequor access \
+                 grant`"
+            }
+            Self::DiskBytes => "shorten a retention, trim a topic, delete keys or enlarge the volumes",
             Self::RetentionRules => {
                 "`sequor retention list` shows them, and `sequor retention unset` removes one"
             }
@@ -74,7 +87,7 @@ impl LimitedResourceKind {
                  `sequor kv retain --size SIZE`; see docs/sizing.md"
             }
             Self::Transactions => {
-                "`sequor transaction list` shows them. Each one ends when its owner commits or aborts it"
+                "`sequor transaction list` shows them, and `sequor transaction abort` aborts one"
             }
             Self::IdempotencyKeys => "they expire shortly after their deadlines",
             Self::KeyBytes => {
@@ -95,10 +108,13 @@ impl fmt::Display for LimitedResourceKind {
             Self::Writers => "anonymous producer sessions",
             Self::Names => "producer names",
             Self::Fences => "fenced scopes",
+            Self::ProducerFences => "fenced producer names",
+            Self::RecordBytes => "bytes of records",
+            Self::DiskBytes => "bytes on the disk",
             Self::RetentionRules => "retention rules",
             Self::Topics => "topics",
             Self::Transactions => "staged transactions",
-            Self::CheckpointBytes => "bytes in its checkpoint",
+            Self::CheckpointBytes => "bytes in the checkpoint",
             Self::MemoryBytes => "bytes of memory",
             Self::IdempotencyKeys => "idempotency keys",
             Self::KeyBytes => "bytes of keys and values",
@@ -112,7 +128,7 @@ impl fmt::Display for LimitedResourceKind {
 pub struct ResourceUsage {
     /// The kind of resource.
     pub of: LimitedResourceKind,
-    /// The client whose quota this is, or `None` for a cluster-wide limit.
+    /// The client whose quota or share this is, or `None` for a cluster-wide limit.
     pub client: Option<String>,
     /// The amount in use.
     pub count: u64,

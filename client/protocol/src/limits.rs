@@ -97,7 +97,7 @@ pub const LOCKS_MAX: usize = 100_000;
 pub const LOCK_SLOTS_MAX: usize = 10_000;
 /// Maximum number of anonymous producer sessions. Each shell command that writes uses one for a few seconds.
 pub const WRITERS_MAX: usize = 50_000;
-/// Maximum number of fenced scopes.
+/// Maximum number of fenced scopes other than producer names, which have the limit of those names.
 pub const FENCES_MAX: usize = 4096;
 /// Maximum number of sessions in one keep-alive request.
 pub const RENEWALS_MAX: usize = 4096;
@@ -105,8 +105,10 @@ pub const RENEWALS_MAX: usize = 4096;
 pub const LIST_MAX: usize = 512;
 /// Maximum total size in bytes of the producer names, keys or scopes in one page of a list.
 pub const LIST_NAMES_BYTES_MAX: usize = 32 << 10;
-/// Maximum number of storage quotas in a status response. It reports the clients that are closest to their quota.
+/// Maximum number of quotas and shares in a status response. It reports those that are closest to their limit.
 pub const STATUS_QUOTAS_MAX: usize = 64;
+/// Maximum number of certificates in a broker's status.
+pub const STATUS_CERTIFICATES_MAX: usize = 32;
 /// Maximum number of fencing tokens in one request.
 pub const TOKENS_MAX: usize = 256;
 /// Maximum number of fencing tokens that one client may hold without knowing their scopes. Every write includes all of
@@ -120,6 +122,16 @@ pub const SUBSCRIPTIONS_MAX: usize = 16_384;
 pub const MEMBERS_MAX: usize = 64;
 /// Maximum length of a member's address in bytes.
 pub const ADDRESS_BYTES_MAX: usize = 300;
+
+/// Returns how much of a shared limit one principal may hold: 7/8 of what the other principals leave.
+///
+/// One principal can therefore use most of the limit, but never all of it. This is the dynamic threshold of Choudhury
+/// and Hahne, "Dynamic Queue Length Thresholds for Shared-Memory Packet Switches" (1998), with a factor of 7.
+#[must_use]
+pub fn principal_share(limit: u64, held_by_others: u64) -> u64 {
+    let left = limit.saturating_sub(held_by_others);
+    left - left.div_ceil(8)
+}
 
 /// Checks a size or count against its limit.
 ///

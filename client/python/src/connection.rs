@@ -179,7 +179,7 @@ impl Connection {
         idempotency_key: Option<String>,
     ) -> PyResult<Call> {
         self.0.spawn_write(|_, runtime| async move {
-            let sequence = runtime.client.kv().await?.ids(name).start_at(start);
+            let sequence = runtime.client.client().await?.ids(name).start_at(start);
             let sequence = if must_exist { sequence.must_exist() } else { sequence };
             let ids = match idempotency_key {
                 Some(key) => sequence.take_once(count, &key).await?,
@@ -384,7 +384,11 @@ impl Connection {
         };
         self.0.spawn_write(|_, runtime| async move {
             let trimmed = runtime.client.client().await?.topics().trim(&name, Offset(before), policy).await;
-            Ok(trimmed.map_err(topic::from_trim)?.first.0)
+            let trimmed = trimmed.map_err(topic::from_trim)?;
+            for error in &trimmed.undecodable_groups {
+                tracing::warn!(target: "sequor", "a consumer group may have needed what was trimmed: {error}");
+            }
+            Ok(trimmed.first.0)
         })
     }
 
@@ -541,7 +545,11 @@ impl Connection {
             } else {
                 sequor_jobs::list_tasks(client, &prefix).await
             };
-            Ok(tasks.map_err(BindingError::from_read)?.into_iter().map(to_task_tuple).collect::<Vec<_>>())
+            let tasks = tasks.map_err(BindingError::from_read)?;
+            for error in &tasks.decode_errors {
+                tracing::warn!(target: "sequor", "the list of tasks is incomplete: {error}");
+            }
+            Ok(tasks.items.into_iter().map(to_task_tuple).collect::<Vec<_>>())
         })
     }
 

@@ -4,6 +4,7 @@ import asyncio
 from datetime import timedelta
 
 import pytest
+from conftest import wait_for
 
 import pysequor as sequor
 
@@ -46,6 +47,14 @@ def test_consumer_group_protects_its_topic(client, name):
         with pytest.raises(sequor.Conflict, match="group"):
             change()
     assert [client.trim_topic(name, 2, unprocessed=it) for it in ("keep", "delete")] == [1, 2]
+
+
+def test_trim_warns_of_a_group_that_cannot_be_decoded(single_broker, caplog):
+    with sequor.connect(single_broker.context) as client:
+        client.append(sequor.Record("a", topic="t"))
+        client.put(b"\0group\0offset\0newer\0", b"\x09")
+        assert client.trim_topic("t", 1) == 1
+        wait_for(lambda: "may have needed what was trimmed" in caplog.text)
 
 
 def test_invalid_arguments_raise_value_error(client, name):

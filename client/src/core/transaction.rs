@@ -127,6 +127,11 @@ impl Transaction {
         u32::try_from(records).expect("the batches are bounded") + 1
     }
 
+    /// Returns whether all ops are deletions.
+    pub(crate) fn is_delete_only(&self) -> bool {
+        self.then.ops.iter().chain(&self.otherwise.ops).all(|op| matches!(op, Op::Delete { .. }))
+    }
+
     /// Returns the approximate encoded size in bytes.
     #[must_use]
     pub fn estimated_bytes(&self) -> usize {

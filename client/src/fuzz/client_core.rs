@@ -130,7 +130,11 @@ impl SessionHarness {
                     ResolveRequest { producer: id, epoch: Epoch(1), sequence: Sequence(0), abort: arg > 15 };
                 session.call(now, resolve, deadline)
             }
-            4 => session.call(now, RetireRequest { producer: id, epoch: Epoch(1), delete: false }, deadline),
+            4 => session.call(
+                now,
+                RetireRequest { producer: id, epoch: Epoch(1), delete: false, if_next: None },
+                deadline,
+            ),
             _ => session.call_to(now, TargetBroker::Broker(BrokerId(1)), GetStatusRequest, deadline),
         };
     }

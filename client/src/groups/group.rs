@@ -9,18 +9,21 @@ use crate::{
     core::Transaction,
     error::{CallError, TailError},
     groups::{
-        dead_letter::delete_dead_letters_from, error::ConsumerError, lag::LagCountMode, provenance_headers,
+        dead_letter::delete_dead_letters_from,
+        error::{ConsumerError, PARTITIONS_MAX},
+        lag::LagCountMode,
+        provenance_headers,
     },
     keys::kv::KvError,
     locks::lock::LockError,
     protocol::{
         Compare, CompareOp, ConsumerGroupState, FenceScope, GroupLag, HashPartition, KeyRange, LogBounds,
         Offset, Op, ProcessedRecordCounts, RangeQuery, RecordFilter, Rejection, RemovalId, RetireRequest,
-        stored::kinds,
+        Sequence, stored::kinds,
     },
     records::tail_record::TailRecord,
     stored::{
-        StoredValue as _,
+        Listing, StoredValue as _,
         groups::{OWNED_KINDS, STATE},
     },
 };
@@ -84,6 +87,28 @@ impl GroupExt for ConsumerGroupState {
     }
 }
 
+/// Splits a name that a partition can have into the name of its group and its number.
+fn split_partition_name(name: &str) -> Option<(&str, u32)> {
+    let (parent, digits) = name.rsplit_once('/')?;
+    let number: u32 = digits.parse().ok()?;
+    (number < PARTITIONS_MAX && number.to_string() == digits).then_some((parent, number))
+}
+
+fn is_partition_of(name: &str, group: &str) -> bool {
+    split_partition_name(name).is_some_and(|(parent, _)| parent == group)
+}
+
+/// Returns the items of a listing. Fails only if an undecodable key may be a partition of `group`.
+pub(super) fn require_decodable_partitions<T>(
+    mut listing: Listing<T>,
+    group: &str,
+) -> Result<Vec<T>, KvError> {
+    listing
+        .decode_errors
+        .retain(|error| error.object_name().is_some_and(|name| is_partition_of(name, group)));
+    listing.try_into_items()
+}
+
 /// Manages consumer groups: their offsets and their lag. Created by [`Client::groups`].
 #[derive(Clone, Copy, Debug)]
 pub struct Groups<'a> {
@@ -103,9 +128,8 @@ impl Groups<'_> {
     ///
     /// # Errors
     ///
-    /// Returns [`KvError::Read`] if a read is rejected or times out, or if the client is closed. Returns
-    /// [`KvError::Decode`] if a stored group cannot be decoded.
-    pub async fn list(self) -> Result<Vec<ConsumerGroupState>, KvError> {
+    /// Returns [`KvError::Read`] if a read is rejected or times out, or if the client is closed.
+    pub async fn list(self) -> Result<Listing<ConsumerGroupState>, KvError> {
         self.list_with_prefix("").await
     }
 
@@ -122,18 +146,19 @@ impl Groups<'_> {
         if stored.as_ref().is_none_or(|stored| stored.partitions.is_none()) {
             return Ok(stored.into_iter().collect());
         }
-        let mut all = self.list_with_prefix(&format!("{group}/")).await?;
+        let mut all =
+            require_decodable_partitions(self.list_with_prefix(&format!("{group}/")).await?, group)?;
         all.retain(|stored| stored.parent_or_own_name() == group);
         all.sort_by_key(|stored| stored.filter.partition.map(|partition| partition.number));
         Ok(all)
     }
 
     /// Returns the groups whose names start with a prefix. A partitioned group is represented by its partitions.
-    pub(crate) async fn list_with_prefix(self, prefix: &str) -> Result<Vec<ConsumerGroupState>, KvError> {
+    pub(crate) async fn list_with_prefix(self, prefix: &str) -> Result<Listing<ConsumerGroupState>, KvError> {
         let below = kinds::GROUP_OFFSET.range_for_name_prefix(prefix);
         let all = self.client.kv().all(RangeQuery::new(below)).await?;
-        let mut all = all.page.items.iter().map(ConsumerGroupState::decode).collect::<Result<Vec<_>, _>>()?;
-        all.retain(|group| group.partitions.is_none());
+        let mut all: Listing<_> = all.page.items.iter().map(ConsumerGroupState::decode).collect();
+        all.items.retain(|group| group.partitions.is_none());
         Ok(all)
     }
 
@@ -284,16 +309,21 @@ impl Groups<'_> {
         }
     }
 
-    /// Deletes a group with its partitions, state and dead letters. Returns `false` if the group does not exist, or if
-    /// the name is that of a single partition, which cannot be deleted alone. A member that joins later creates a new
-    /// group.
+    /// Deletes a group with its partitions, state and dead letters, even if they cannot be decoded. Returns `false` if
+    /// the group does not exist, or if the name is that of a single partition, which cannot be deleted alone. A member
+    /// that joins later creates a new group. This requires the ACL rule `manage group NAME`.
     ///
     /// # Errors
     ///
     /// Returns [`LockError::Call`] with [`Rejection::ProducerInUse`] while another group still has to process results
     /// of this group. Returns [`LockError::Call`] or [`LockError::Kv`] if any other request is rejected or times out.
     pub async fn delete(self, group: &str) -> Result<bool, LockError> {
-        let stored = self.partitions(group).await?;
+        let stored = match self.partitions(group).await {
+            Err(KvError::Decode(_)) if self.is_partition_name(group).await? => return Ok(false),
+            Err(KvError::Decode(_)) => self.undecodable_group_with_partitions(group).await?,
+            Ok(stored) if stored.is_empty() => self.incomplete_group(group).await?,
+            stored => stored?,
+        };
         if stored.iter().any(|stored| stored.name == group && stored.parent_or_own_name() != group) {
             return Ok(false);
         }
@@ -301,31 +331,78 @@ impl Groups<'_> {
         // Even a group that was never joined can have a fence and a producer.
         let itself = ConsumerGroupState { name: group.to_owned(), ..ConsumerGroupState::default() };
         let all: Vec<_> = stored.iter().filter(|stored| stored.name != group).chain([&itself]).collect();
-        // Delete the producers in two passes, and remove their fences only in the second. The brokers check for
-        // dependent groups before they check the fence, so the first pass fails with `ProducerInUse` while the fences
-        // are still intact.
-        for is_unfenced in [false, true] {
-            for group in &all {
-                if is_unfenced {
-                    self.client.fences().remove(FenceScope::Producer(group.output_producer_name())).await?;
-                }
-                let Some(producer) = self.client.producers().get(&group.output_producer_name()).await? else {
-                    continue;
-                };
+        // The first pass deletes nothing, because its condition never holds. The brokers check for dependent groups
+        // before that condition, so it fails with `ProducerInUse` while the group is still intact.
+        for group in &all {
+            let Some(request) = self.producer_deletion(group).await? else { continue };
+            match self.client.call(RetireRequest { if_next: Some(Sequence(u64::MAX)), ..request }).await {
+                Err(CallError::Rejected(Rejection::SequenceGap { .. })) => {}
+                checked => _ = checked?,
+            }
+        }
 
-                match self
-                    .client
-                    .call(RetireRequest { producer: producer.id, epoch: producer.epoch, delete: true })
-                    .await
-                {
-                    Err(CallError::Rejected(Rejection::FencingTokenRequired { .. })) if !is_unfenced => {}
-                    deleted => _ = deleted?,
+        // A denied deletion must keep the fences, so each is removed only after the brokers have checked `manage
+        // group`.
+        let mut fences_without_producer = Vec::new();
+        for group in &all {
+            let fence = FenceScope::Producer(group.output_producer_name());
+            let Some(request) = self.producer_deletion(group).await? else {
+                fences_without_producer.push(fence);
+                continue;
+            };
+            match self.client.call(request).await {
+                Err(CallError::Rejected(Rejection::FencingTokenRequired { scope, .. })) if scope == fence => {
+                    self.client.fences().remove(fence).await?;
+                    self.client.call(request).await?;
                 }
+                deleted => _ = deleted?,
             }
         }
 
         let delete = all.iter().flat_map(|group| group.delete_ops());
         self.client.kv().transact(delete.fold(Transaction::new(), Transaction::then)).await?;
+        for fence in fences_without_producer {
+            self.client.fences().remove(fence).await?;
+        }
         Ok(!stored.is_empty())
+    }
+
+    /// Returns the request that deletes a group's producer and its fence, or `None` if there is no such producer.
+    async fn producer_deletion(self, group: &ConsumerGroupState) -> Result<Option<RetireRequest>, CallError> {
+        let producer = self.client.producers().get(&group.output_producer_name()).await?;
+        Ok(producer.map(|it| RetireRequest { producer: it.id, epoch: it.epoch, delete: true, if_next: None }))
+    }
+
+    /// Returns what is stored of a group that lacks either its own key or all of its partitions. The libraries do not
+    /// write such a group, but any member can.
+    async fn incomplete_group(self, group: &str) -> Result<Vec<ConsumerGroupState>, KvError> {
+        if self.client.kv().get(kinds::GROUP_OFFSET.key(group)).await?.is_some() {
+            return Ok(vec![ConsumerGroupState { name: group.to_owned(), ..ConsumerGroupState::default() }]);
+        }
+        let mut partitions = self.list_with_prefix(&format!("{group}/")).await?.items;
+        partitions.retain(|stored| stored.parent_or_own_name() == group);
+        Ok(partitions)
+    }
+
+    /// Returns whether a partitioned group has a partition with this name.
+    async fn is_partition_name(self, name: &str) -> Result<bool, KvError> {
+        let Some((parent, number)) = split_partition_name(name) else { return Ok(false) };
+        let stored = self.client.kv().get(kinds::GROUP_OFFSET.key(parent)).await?;
+        let partitions = stored.and_then(|item| ConsumerGroupState::decode(&item).ok()?.partitions);
+        Ok(partitions.is_some_and(|count| number < count.get()))
+    }
+
+    /// Returns a group that is not completely decodable, and its partitions. An undecodable one has only its name.
+    async fn undecodable_group_with_partitions(
+        self,
+        group: &str,
+    ) -> Result<Vec<ConsumerGroupState>, KvError> {
+        let below = self.list_with_prefix(&format!("{group}/")).await?;
+        let undecodable = below.undecodable_names().into_iter().filter(|name| is_partition_of(name, group));
+        let undecodable = undecodable.chain([group.to_owned()]);
+        let undecodable =
+            undecodable.map(|name| ConsumerGroupState { name, ..ConsumerGroupState::default() });
+        let decoded = below.items.into_iter().filter(|stored| stored.parent_or_own_name() == group);
+        Ok(decoded.chain(undecodable).collect())
     }
 }

@@ -16,13 +16,16 @@ use crate::{
     Groups, RangeQuery,
     core::Transaction,
     error::CallError,
-    groups::{error::ConsumerError, group::GroupExt as _},
+    groups::{
+        error::ConsumerError,
+        group::{GroupExt as _, require_decodable_partitions},
+    },
     keys::kv::KvError,
     protocol::{
         ConsumerGroupState, FilterSet, GroupLag, InitialBacklogCount, KeyRange, ListGroupsRequest, Offset,
         Op, RecordFilter, RemovalId, stored::kinds,
     },
-    stored::StoredValue as _,
+    stored::{Listing, StoredValue as _},
 };
 
 /// Maximum time that computing the lag may delay a group that has records to process.
@@ -63,9 +66,8 @@ impl Groups<'_> {
     ///
     /// # Errors
     ///
-    /// Returns [`KvError::Read`] if a read is rejected or times out, or if the client is closed, and
-    /// [`KvError::Decode`] if a stored group cannot be decoded.
-    pub async fn lags(self) -> Result<Vec<GroupLag>, KvError> {
+    /// Returns [`KvError::Read`] if a read is rejected or times out, or if the client is closed.
+    pub async fn lags(self) -> Result<Listing<GroupLag>, KvError> {
         self.lags_in_key_range(kinds::GROUP_OFFSET.all_keys()).await
     }
 
@@ -76,11 +78,11 @@ impl Groups<'_> {
     /// Returns [`KvError::Read`] if a read is rejected or times out, or if the client is closed, and
     /// [`KvError::Decode`] if a stored group cannot be decoded.
     pub async fn lags_of(self, group: &str) -> Result<Vec<GroupLag>, KvError> {
-        let mut all = self.lags_in_key_range(KeyRange::One(kinds::GROUP_OFFSET.key(group))).await?;
+        let own = KeyRange::One(kinds::GROUP_OFFSET.key(group));
+        let mut all = self.lags_in_key_range(own).await?.try_into_items()?;
         if all.is_empty() {
-            all = self
-                .lags_in_key_range(kinds::GROUP_OFFSET.range_for_name_prefix(&format!("{group}/")))
-                .await?;
+            let below = kinds::GROUP_OFFSET.range_for_name_prefix(&format!("{group}/"));
+            all = require_decodable_partitions(self.lags_in_key_range(below).await?, group)?;
             all.retain(|lag| lag.group.parent_or_own_name() == group);
             all.sort_by_key(|lag| lag.group.filter.partition);
         }
@@ -100,16 +102,19 @@ impl Groups<'_> {
     /// # Errors
     ///
     /// Fails like [`Groups::lags`]. The client needs the permission to read only these keys.
-    pub async fn lags_in_key_range(self, keys: KeyRange) -> Result<Vec<GroupLag>, KvError> {
+    pub async fn lags_in_key_range(self, keys: KeyRange) -> Result<Listing<GroupLag>, KvError> {
         let kv = self.client.kv();
         let (stored, lags) =
             tokio::join!(kv.all(RangeQuery::new(keys.clone())), self.fetch_broker_lags(keys));
 
-        // The brokers omit a group that they cannot decode, which must not look like a group without an offset.
-        for item in &stored?.page.items {
-            ConsumerGroupState::decode(item)?;
-        }
-        Ok(lags?)
+        // The brokers omit a group that they cannot decode, which must not look like a group without an offset. They
+        // may know a newer format than this library does.
+        let stored = stored?.page.items;
+        let items = lags?;
+        let is_listed = |name: &str| items.binary_search_by(|lag| lag.group.name.as_str().cmp(name)).is_ok();
+        let errors = stored.iter().filter_map(|item| ConsumerGroupState::decode(item).err());
+        let decode_errors = errors.filter(|error| !error.object_name().is_some_and(is_listed)).collect();
+        Ok(Listing { items, decode_errors })
     }
 
     async fn fetch_broker_lags(self, mut keys: KeyRange) -> Result<Vec<GroupLag>, CallError> {

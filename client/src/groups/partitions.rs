@@ -185,6 +185,7 @@ impl ConsumerBuilder {
             });
             let new: Vec<_> = (0..of.get()).map(|number| group.partition(number, of)).collect();
             let others = client.groups().list_with_prefix(&format!("{}/", group.name)).await?;
+            let others = super::group::require_decodable_partitions(others, &group.name)?;
             let is_taken = |other: &&ConsumerGroupState| {
                 other.parent_or_own_name() != group.name && new.iter().any(|new| new.name == other.name)
             };
@@ -360,7 +361,7 @@ impl PartitionedConsumer {
                 let taken =
                     client.locks().holders_with_prefix(&format!("{}/", self.group.lock_name())).await?;
                 let is_free = |partition: &&&ConsumerGroupState| {
-                    taken.iter().all(|(name, _)| *name != partition.lock_name())
+                    taken.items.iter().all(|(name, _)| *name != partition.lock_name())
                 };
                 let (before, after) = unfinished.split_at(first.min(unfinished.len()));
                 for partition in after.iter().chain(before).filter(is_free) {

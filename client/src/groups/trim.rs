@@ -12,6 +12,8 @@ use crate::{
         ConsumerGroupState, FilterSet, GetEndRequest, GroupLag, LogBounds, Offset, OffsetSpec, RecordFilter,
         Rejection, RemovalId, TopicChange, TopicError, TrimRequest, UNNAMED_TOPIC, partition,
     },
+    stored::{DecodeError, Listing},
+    warning::warn_visibly,
 };
 
 /// Timeout for the log scan that finds the first unprocessed record of a group.
@@ -39,6 +41,9 @@ pub struct TrimResult {
     pub first: Offset,
     /// The unprocessed records that were kept or deleted, by group. The group that is furthest behind comes first.
     pub unprocessed: Vec<UnprocessedRecords>,
+    /// The groups that the brokers cannot decode. No policy protects their records, because it is unknown what they
+    /// read. The caller must report them.
+    pub undecodable_groups: Vec<DecodeError>,
 }
 
 /// Records that a consumer group has not processed.
@@ -97,7 +102,11 @@ impl ClusterAdmin<'_> {
     /// Returns [`ConsumerError::Unprocessed`] if a consumer group has not processed all of those records: nothing was
     /// trimmed. See [`ClusterAdmin::trim_log_with`] for the alternatives, and for the other errors.
     pub async fn trim_log(self, before: Offset) -> Result<Offset, ConsumerError> {
-        Ok(self.trim_log_with(before, UnprocessedPolicy::Reject).await?.first)
+        let result = self.trim_log_with(before, UnprocessedPolicy::Reject).await?;
+        for error in &result.undecodable_groups {
+            warn_visibly!("the trim may have deleted records that a consumer group needs: {error}");
+        }
+        Ok(result.first)
     }
 
     /// Like [`ClusterAdmin::trim_log`], but with a policy for the records that a consumer group has not processed. The
@@ -126,8 +135,9 @@ impl ClusterAdmin<'_> {
             .into());
         }
 
-        let lags = self.client.groups().lags().await?.into_iter();
+        let Listing { items: lags, decode_errors: undecodable_groups } = self.client.groups().lags().await?;
         let cuts = lags
+            .into_iter()
             .filter(|lag| lag.group.filter.selects_topic(UNNAMED_TOPIC))
             .map(|lag| (lag, before))
             .collect();
@@ -154,7 +164,7 @@ impl ClusterAdmin<'_> {
                 return Err(CallError::Unknown { last: None, source: None }.into());
             }
         }
-        Ok(TrimResult { first, unprocessed })
+        Ok(TrimResult { first, unprocessed, undecodable_groups })
     }
 }
 
@@ -191,7 +201,8 @@ impl Topics<'_> {
         }
 
         let groups = self.client.groups();
-        let lags = groups.lags().await?.into_iter().filter(|lag| lag.group.filter.selects_topic(name));
+        let Listing { items: lags, decode_errors: undecodable_groups } = groups.lags().await?;
+        let lags = lags.into_iter().filter(|lag| lag.group.filter.selects_topic(name));
         let cuts = lags.map(|lag| {
             let cut = if lag.group.filter.topic.is_some() { before } else { lag.until };
             (lag, cut)
@@ -214,7 +225,7 @@ impl Topics<'_> {
             (UnprocessedPolicy::Delete, _) | (_, None) => before,
         };
         let first = self.apply_change(name, TopicChange::Trim(topic.id, before)).await?.first;
-        Ok(TrimResult { first, unprocessed })
+        Ok(TrimResult { first, unprocessed, undecodable_groups })
     }
 }
 

@@ -4,17 +4,17 @@ use std::collections::BTreeMap;
 
 use super::{
     DEFAULT_START, IdSequence, IdSequenceError,
-    stored_state::{SequenceState, parse_counter, read_at_one_revision},
+    stored_state::{SequenceState, read_at_one_revision},
 };
 use crate::{
     client::Client,
     core::Transaction,
-    keys::backoff::CasBackoff,
-    protocol::{KeyValue, Op, Rejection, stored::IdSequenceDefinition},
+    keys::{backoff::CasBackoff, kv::KvError},
+    protocol::{Compare, CompareOp, KeyRange, KeyValue, Op, Rejection, stored::IdSequenceDefinition},
     stored::{
-        Counter, ReservedKey, StoredValue as _,
+        Counter, Listing, ReservedKey, StoredValue as _,
         ids::{ALLOCATION, ALLOCATION_BYTES, RESERVATION, RESERVATION_LEASE, START},
-        kinds::{ID_COUNTER, ID_DEFINITION, ID_RESUMED},
+        kinds::{ID_COUNTER, ID_DEFINITION, ID_RESUMED, RECOVERY_STATE},
     },
 };
 
@@ -81,29 +81,29 @@ impl IdSequenceOptions {
 }
 
 impl Client {
-    /// Returns the id sequences whose names start with `prefix`, sorted by name. The list includes deleted sequences.
+    /// Returns the id sequences whose names start with `prefix`, sorted by name. The list includes deleted sequences,
+    /// unless their counter cannot be decoded.
     ///
     /// # Errors
     ///
-    /// Returns [`IdSequenceError::Kv`] if a read is rejected or times out, or if a definition cannot be decoded, and
-    /// [`IdSequenceError::CorruptCounter`] if a counter is not a number.
-    pub async fn id_sequences(&self, prefix: &str) -> Result<Vec<IdSequenceInfo>, IdSequenceError> {
+    /// Returns [`IdSequenceError::Kv`] if a read is rejected or times out.
+    pub async fn id_sequences(&self, prefix: &str) -> Result<Listing<IdSequenceInfo>, IdSequenceError> {
         let ranges = [START, ID_COUNTER, ID_DEFINITION].map(|kind| kind.range_for_name_prefix(prefix));
         let items = read_at_one_revision(&self.kv(), ranges).await?;
         let [starts, counters, definitions] = items.each_ref().map(|items| index_by_name(items));
 
-        let mut sequences = Vec::new();
-        for (name, counter) in counters {
-            let start = starts.get(name).copied().map_or(Ok(DEFAULT_START), parse_counter)?;
+        let decode = |name: &str, counter: &KeyValue| {
             let definition = definitions.get(name).copied().map(IdSequenceDefinition::decode).transpose()?;
-            sequences.push(IdSequenceInfo::new(
-                name,
-                start,
-                parse_counter(counter)?,
-                definition.unwrap_or_default(),
-            ));
-        }
-        Ok(sequences)
+            let definition = definition.unwrap_or_default();
+            let start = starts.get(name).copied().map(Counter::decode).transpose()?;
+            let start = start.map_or(DEFAULT_START, |start| start.0);
+            match Counter::decode(counter) {
+                Ok(Counter(next)) => Ok(Some(IdSequenceInfo::new(name, start, next, definition))),
+                Err(_) if definition.is_deleted => Ok(None),
+                Err(error) => Err(error),
+            }
+        };
+        Ok(counters.into_iter().filter_map(|(name, counter)| decode(name, counter).transpose()).collect())
     }
 }
 
@@ -157,11 +157,56 @@ impl IdSequence {
     /// Deletes the sequence with its reservations and idempotency keys. The high-water mark and the maximum remain, so
     /// a sequence that is created again repeats no id.
     ///
+    /// This also works if values of the sequence cannot be decoded. An undecodable maximum becomes the default. An
+    /// undecodable high-water mark remains, and keeps the name from being used again.
+    ///
     /// # Errors
     ///
     /// Returns [`IdSequenceError::NotFound`] if the sequence does not exist, and [`IdSequenceError::Kv`] if a request
     /// is rejected or times out.
     pub async fn delete(&self) -> Result<(), IdSequenceError> {
+        let undecodable_key = match self.delete_decodable().await {
+            Err(IdSequenceError::Kv(KvError::Decode(error))) => error.key,
+            Err(IdSequenceError::CorruptCounter { key }) => key,
+            result => return result,
+        };
+        Box::pin(self.delete_undecodable(!RECOVERY_STATE.contains(&undecodable_key))).await
+    }
+
+    /// Deletes the sequence without its whole state. `has_own_key` says whether the undecodable key is its own.
+    async fn delete_undecodable(&self, has_own_key: bool) -> Result<(), IdSequenceError> {
+        let mut backoff = CasBackoff::new(self.client());
+        loop {
+            let ranges =
+                [ID_COUNTER, ID_DEFINITION, START, ID_RESUMED].map(|it| it.range_for_name(&self.name));
+            let [counter, definition, start, resumed] = read_at_one_revision(&self.kv, ranges).await?;
+            let key = ID_DEFINITION.key(&self.name);
+            let stored = definition.first().filter(|item| item.key == key);
+            let revision = stored.map(|item| item.modified).unwrap_or_default();
+            let definition = stored.and_then(|item| IdSequenceDefinition::decode(item).ok());
+            if !has_own_key && (counter.is_empty() || definition.is_some_and(|it| it.is_deleted)) {
+                return Err(self.not_found());
+            }
+
+            let deleted = IdSequenceDefinition { is_deleted: true, ..definition.unwrap_or_default() };
+            let unchanged = Compare::Modified(KeyRange::One(key.clone()), CompareOp::Equal, revision);
+            // Only a sequence with a counter may have a definition.
+            let mark = if counter.is_empty() {
+                Op::delete(KeyRange::One(key))
+            } else {
+                Op::put(key, deleted.encode())
+            };
+            let undecodable = start.into_iter().chain(resumed).filter(|item| Counter::decode(item).is_err());
+            let deletes = undecodable.map(|item| Op::delete(KeyRange::One(item.key)));
+            let transaction = deletes.fold(Transaction::new().when(unchanged).then(mark), Transaction::then);
+            if self.kv.transact(self.discard_ranges(transaction)).await?.failed_compare.is_none() {
+                return Ok(());
+            }
+            backoff.sleep_after_conflict().await?;
+        }
+    }
+
+    async fn delete_decodable(&self) -> Result<(), IdSequenceError> {
         self.update(|state| {
             if !state.exists() {
                 return Err(self.not_found());

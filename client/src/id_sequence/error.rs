@@ -5,7 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use thiserror::Error;
 
-use super::{IDS_PER_RANGE_MAX, admin::ID_MAX, idempotency::DAILY_KEY_BYTES_MAX};
+use super::{IDS_PER_RANGE_MAX, IdReservation, admin::ID_MAX, idempotency::DAILY_KEY_BYTES_MAX};
 use crate::{
     error::CallError,
     keys::kv::KvError,
@@ -39,6 +39,17 @@ pub enum IdSequenceError {
         from: u64,
         /// The revision that has lowered the counter.
         revision: Revision,
+    },
+    /// A reservation has ids that were allocated before, or that another allocation will return.
+    #[error(
+        "the id sequence {name} has the reservation {reservation}, whose ids can be allocated twice: they were \
+         used before, or are not below the high-water mark, or another reservation has them"
+    )]
+    InvalidStoredReservation {
+        /// The name of the sequence.
+        name: String,
+        /// The reservation. [`IdSequence::confirm`](super::IdSequence::confirm) removes it.
+        reservation: IdReservation,
     },
     /// The sequence's name is empty, too long, or has control characters.
     #[error("the name of an id sequence must have 1 to {NAME_BYTES_MAX} bytes, and no control characters")]

@@ -39,10 +39,8 @@ pub use self::{
 use crate::{
     client::Client,
     core::Transaction,
-    keys::kv::Kv,
-    protocol::{
-        Compare, CompareOp, KeyRange, Op, OpResult, ReadConsistency, Rejection, stored::IdSequenceDefinition,
-    },
+    keys::{kv::Kv, write_session::SessionKind},
+    protocol::{Compare, CompareOp, KeyRange, Op, OpResult, Rejection, stored::IdSequenceDefinition},
     recovery::Recovery,
     stored::{
         is_valid_object_name,
@@ -130,18 +128,10 @@ impl Client {
     /// have 1 to 255 bytes and no control characters. The first allocation creates the sequence.
     #[must_use]
     pub fn ids(&self, name: impl Into<String>) -> IdSequence {
-        self.kv().ids(name)
-    }
-}
-
-impl Kv {
-    /// Like [`Client::ids`], but shares this handle's session, for a server that creates a handle for each request.
-    #[must_use]
-    pub fn ids(&self, name: impl Into<String>) -> IdSequence {
         IdSequence {
-            kv: self.with_reads(ReadConsistency::Leader),
+            kv: self.kv_in_session(SessionKind::Coordination),
             must_exist: false,
-            definitions: self.client().extension_state(),
+            definitions: self.extension_state(),
             name: name.into(),
             start_value: 0,
             start_value_stored: Arc::default(),

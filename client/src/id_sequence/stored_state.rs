@@ -202,7 +202,7 @@ pub(super) async fn read_at_one_revision<const N: usize>(
 }
 
 /// Parses the first id of a range from its key.
-fn parse_range_start_id(item: &KeyValue) -> Result<u64, DecodeError> {
+pub(super) fn parse_range_start_id(item: &KeyValue) -> Result<u64, DecodeError> {
     let digits = ReservedKey::parse(&item.key).and_then(|key| str::from_utf8(key.suffix).ok());
     digits.and_then(|digits| digits.parse().ok()).ok_or_else(|| DecodeError::malformed(&item.key))
 }

@@ -3,22 +3,25 @@
 //! Reads are linearizable unless the caller allows stale reads ([`Kv::with_reads`]). Each write is a transaction and is
 //! applied at most once, across retries and leader changes.
 //!
-//! | write on a handle | how the brokers deduplicate a retry | log entries |
+//! | write | how the brokers deduplicate a retry | log entries |
 //! |---|---|---|
-//! | the first | by an idempotency key, until its deadline | one |
-//! | later ones | by the sequence numbers of a session, opened on demand | one each, and two for the session |
+//! | the first of a handle, for up to 16 handles per minute | by an idempotency key, until its deadline | one |
+//! | all others | by the sequence numbers of the client's session (`write_session.rs`) | one, and two for the session |
 //!
-//! A program that writes only once therefore adds only one log entry. Later writes wait for the first one, to preserve
-//! their order.
+//! A program that writes only once therefore adds only one log entry. Later writes of the handle wait for the first
+//! one, to preserve their order. If the brokers have no room for one of the two, the write uses the other.
 //!
-//! The session is internal. If it expires while the process is paused or disconnected, the handle opens a new one. Only
+//! The session is internal. If it expires while the process is paused or disconnected, the client opens a new one. Only
 //! a write that was in flight at that time has an unknown outcome.
 
-use std::{sync::Arc, time::Duration};
+use std::{mem, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use thiserror::Error;
-use tokio::{sync::Mutex, time::Instant};
+use tokio::{
+    sync::{Mutex, OwnedMutexGuard},
+    time::Instant,
+};
 use xxhash_rust::xxh3::xxh3_128;
 
 use crate::{
@@ -26,24 +29,19 @@ use crate::{
     client::Client,
     core::{NotAppliedError, OpenProducerFailure, SubscriptionFailure, Transaction},
     error::{AppendError, CallError, OpenProducerError, TailError, is_outage},
-    keys::watch::Watcher,
+    keys::{watch::Watcher, write_session::SessionKind},
     network::driver_commands::DriverCommand,
     protocol::{
         Compare, CompareOp, FailedCompare, GetEndRequest, Instance, KeepAliveRequest, KeyRange, KeyValue,
-        Offset, OffsetSpec, Op, OpResult, RangeQuery, RangeRequest, RangeResult, ReadConsistency, Rejection,
-        Response, RetainRequest, Revision, SessionPurpose, TransactionResult, WatchQuery,
+        LimitedResourceKind, Offset, OffsetSpec, Op, OpResult, RangeQuery, RangeRequest, RangeResult,
+        ReadConsistency, Rejection, Response, RetainRequest, Revision, SessionPurpose, TransactionResult,
+        WatchQuery,
     },
-    records::producer::Producer,
     stored::DecodeError,
 };
 
-/// TTL of the write session. Once the session has expired, the brokers reject its delayed writes.
-const SESSION_TTL: Duration = Duration::from_secs(30);
-/// Maximum number of transactions in flight. Further transactions wait.
-const TXNS_IN_FLIGHT_MAX: usize = 1024;
-
-/// A handle to the cluster's key-value view, created by [`Client::kv`]. Cheap to clone. Clones share one session, which
-/// preserves the order of their writes.
+/// A handle to the cluster's key-value view, created by [`Client::kv`]. Cheap to clone. The writes of a handle and
+/// its clones keep their order. All handles of a client share its session.
 ///
 /// Reads are linearizable unless [`Kv::with_reads`] allows stale reads. Writes are retried automatically and
 /// deduplicated, so each is applied at most once. A key has at most 4 KiB, and a transaction at most 960 KiB.
@@ -74,20 +72,10 @@ const TXNS_IN_FLIGHT_MAX: usize = 1024;
 #[derive(Clone, Debug)]
 pub struct Kv {
     client: Client,
-    write_mode: Arc<Mutex<WriteMode>>,
+    session_kind: SessionKind,
+    /// Whether the handle has written. A write holds this FIFO lock until no later one can overtake it.
+    has_written: Arc<Mutex<bool>>,
     read_consistency: ReadConsistency,
-}
-
-/// How the next write is sent.
-#[derive(Debug, Default)]
-enum WriteMode {
-    /// Send the write without a session, because it may be this handle's only write.
-    #[default]
-    Sessionless,
-    /// Open a session first, and send the write in it.
-    NeedsSession,
-    /// Send the write in this open session.
-    Session(Arc<Producer>),
 }
 
 /// The result of a conditional write.
@@ -190,7 +178,16 @@ impl Client {
     /// Returns a handle to the cluster's key-value view.
     #[must_use]
     pub fn kv(&self) -> Kv {
-        Kv { client: self.clone(), write_mode: Arc::default(), read_consistency: ReadConsistency::Leader }
+        self.kv_in_session(SessionKind::Keys)
+    }
+
+    pub(crate) fn kv_in_session(&self, session_kind: SessionKind) -> Kv {
+        Kv {
+            client: self.clone(),
+            session_kind,
+            has_written: Arc::default(),
+            read_consistency: ReadConsistency::Leader,
+        }
     }
 }
 
@@ -451,33 +448,59 @@ impl Kv {
     /// - [`KvError::Write`] if the brokers reject the transaction (for example, because of a size limit, an ACL or a
     ///   fence), if it times out, or if the client is closed. The transaction may have been applied: see
     ///   [`KvError::outcome`].
-    /// - [`KvError::Session`] if the handle's session cannot be opened. Nothing was written.
+    /// - [`KvError::Session`] if the client's session cannot be opened. Nothing was written.
     /// - [`KvError::Read`] if the handle's first write times out and was definitely not applied.
     pub async fn transact(&self, mut transaction: Transaction) -> Result<TransactionResult, KvError> {
         let deadline = Instant::now() + self.client.config().request_timeout;
         transaction.newest_token_at_submit = Some(self.client.highest_fencing_token());
-        let mut write_mode = Arc::clone(&self.write_mode).lock_owned().await;
-        if matches!(*write_mode, WriteMode::Sessionless) && transaction.sequence_count() == 1 {
-            *write_mode = WriteMode::NeedsSession;
-            // Even if the caller cancels, the next write waits for this one to finish.
-            let task = self.client.spawn(|client| async move {
-                let done = client
-                    .send_command(|reply| DriverCommand::IdempotentTxn { transaction, deadline, reply })
-                    .await;
-                drop(write_mode);
-                done.unwrap_or(Err(CallError::Closed))
-            });
+        let mut has_written = Arc::clone(&self.has_written).lock_owned().await;
+        let is_first = !mem::replace(&mut *has_written, true);
+        let outcome = if is_first
+            && transaction.sequence_count() == 1
+            && self.client.write_sessions().try_write_without_session(&transaction)
+        {
+            self.spawn_write(|kv| async move {
+                match kv.write_without_session(transaction.clone(), deadline).await {
+                    Err(error) if is_full(&error, LimitedResourceKind::IdempotencyKeys) => {
+                        Box::pin(kv.write_in_session(transaction, deadline, has_written)).await
+                    }
+                    outcome => outcome,
+                }
+            })
+            .await
+        } else {
+            self.write_in_session(transaction, deadline, has_written).await
+        };
 
-            return match task.await.unwrap_or(Err(CallError::Closed)) {
-                Ok(Response::Txn(done)) => Ok(done),
-                Ok(other) => unreachable!("{other:?} is not a response to a transaction"),
-                Err(error) => Err(self.report_if_stale_holder(KvError::from_sessionless_write(error)).await),
-            };
+        match outcome {
+            Ok(done) => Ok(done),
+            Err(error) => Err(self.report_if_stale_holder(error).await),
         }
+    }
 
+    /// Sends a transaction in the client's session. `turn` keeps later writes of this handle from overtaking it.
+    async fn write_in_session(
+        &self,
+        transaction: Transaction,
+        deadline: Instant,
+        mut turn: OwnedMutexGuard<bool>,
+    ) -> Result<TransactionResult, KvError> {
         loop {
-            let session = self.get_or_open_session(&mut write_mode, deadline).await?;
-            drop(write_mode);
+            let session =
+                match self.client.write_session(self.session_kind, deadline).await.map_err(KvError::from) {
+                    Err(error)
+                        if transaction.sequence_count() == 1
+                            && is_full(&error, LimitedResourceKind::Writers) =>
+                    {
+                        let write = self.spawn_write(|kv| async move {
+                            let _turn = turn;
+                            kv.write_without_session(transaction, deadline).await
+                        });
+                        return write.await;
+                    }
+                    session => session?,
+                };
+            drop(turn);
             let error = match session.transact_with_deadline(transaction.clone(), deadline).await {
                 Ok(done) => return Ok(done),
                 Err(error) => error,
@@ -486,18 +509,40 @@ impl Kv {
             // A rejected write's sequence number is aborted, and the session stays usable. After any other error, the
             // next write opens a new session.
             if is_content_rejection(&error) {
-                return Err(self.report_if_stale_holder(error.into()).await);
+                return Err(error.into());
             }
-
-            write_mode = Arc::clone(&self.write_mode).lock_owned().await;
-            if matches!(&*write_mode, WriteMode::Session(open) if Arc::ptr_eq(open, &session)) {
-                *write_mode = WriteMode::NeedsSession;
-            }
+            self.client.write_sessions().get(self.session_kind).discard(&session);
             if !is_session_failure(&error) {
-                drop(write_mode);
-                return Err(self.report_if_stale_holder(error.into()).await);
+                return Err(error.into());
             }
+            turn = Arc::clone(&self.has_written).lock_owned().await;
         }
+    }
+
+    /// Sends a transaction with an idempotency key.
+    async fn write_without_session(
+        &self,
+        transaction: Transaction,
+        deadline: Instant,
+    ) -> Result<TransactionResult, KvError> {
+        let done = self
+            .client
+            .send_command(|reply| DriverCommand::IdempotentTxn { transaction, deadline, reply })
+            .await;
+        match done.unwrap_or(Err(CallError::Closed)) {
+            Ok(Response::Txn(done)) => Ok(done),
+            Ok(other) => unreachable!("{other:?} is not a response to a transaction"),
+            Err(error) => Err(KvError::from_sessionless_write(error)),
+        }
+    }
+
+    /// Runs a write in a task, so that the handle's next write waits for it even if the caller cancels.
+    async fn spawn_write<F>(&self, write: impl FnOnce(Self) -> F) -> Result<TransactionResult, KvError>
+    where
+        F: Future<Output = Result<TransactionResult, KvError>> + Send + 'static,
+    {
+        let task = self.client.spawn(|_| write(self.clone()));
+        task.await.unwrap_or_else(|_| Err(KvError::from_sessionless_write(CallError::Closed)))
     }
 
     /// Reports this client as a stale lock holder if the write was rejected because it lost its lock. Returns the error
@@ -509,32 +554,12 @@ impl Kv {
         error
     }
 
-    /// Opens the write session now if it is not open yet. Without this call, the session is opened on demand, usually
-    /// by the handle's second write.
+    /// Opens the write session now if it is not open yet, and makes all writes of this handle use it.
     pub(crate) async fn open_session(&self) -> Result<(), KvError> {
         let deadline = Instant::now() + self.client.config().request_timeout;
-        self.get_or_open_session(&mut *self.write_mode.lock().await, deadline).await?;
+        *self.has_written.lock().await = true;
+        self.client.write_session(self.session_kind, deadline).await?;
         Ok(())
-    }
-
-    /// Returns the open session if it is still alive, or opens a new one.
-    async fn get_or_open_session(
-        &self,
-        write_mode: &mut WriteMode,
-        deadline: Instant,
-    ) -> Result<Arc<Producer>, OpenProducerError> {
-        let left = || deadline.saturating_duration_since(Instant::now());
-        if let WriteMode::Session(open) = write_mode
-            && open.is_alive_with_timeout(left()).await.unwrap_or(false)
-        {
-            return Ok(Arc::clone(open));
-        }
-
-        let opening =
-            self.client.anonymous_producer(SESSION_TTL).in_flight(TXNS_IN_FLIGHT_MAX).request_timeout(left());
-        let open = Arc::new(opening.open().await?);
-        *write_mode = WriteMode::Session(Arc::clone(&open));
-        Ok(open)
     }
 
     /// Watches keys: from now on, from a given revision, or starting with a snapshot of their current values. A watch
@@ -663,6 +688,11 @@ impl Kv {
         let end = self.client.end().await?;
         Ok((end.revision, end.end))
     }
+}
+
+/// Returns whether the brokers rejected a request because this client can get no more of a resource.
+fn is_full(error: &KvError, resource: LimitedResourceKind) -> bool {
+    matches!(error.rejection(), Some(Rejection::TooMany { of, .. } | Rejection::ShareExceeded { of, .. }) if *of == resource)
 }
 
 /// Returns whether the brokers rejected a write because of its content rather than its session.

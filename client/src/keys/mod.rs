@@ -3,3 +3,4 @@
 pub(crate) mod backoff;
 pub(crate) mod kv;
 pub(crate) mod watch;
+pub(crate) mod write_session;

@@ -6,7 +6,6 @@ use crate::{
     error::CallError,
     locks::lock::LockError,
     protocol::{FenceScope, FenceStatus, ListFencesRequest, Op},
-    stored::locks::FENCE_REMOVAL,
 };
 
 /// Manages the fences that locks have set. Created by [`Client::fences`].
@@ -24,7 +23,7 @@ impl Client {
 }
 
 impl Fences<'_> {
-    /// Returns all fences, ordered by scope.
+    /// Returns all fences, ordered by scope. This requires the ACL rule `read state`.
     ///
     /// # Errors
     ///
@@ -44,20 +43,19 @@ impl Fences<'_> {
     }
 
     /// Removes a fence, so that writes to its scope no longer need a fencing token. Returns `false` if there is no such
-    /// fence.
+    /// fence. This requires the ACL rule `fence SCOPE`. For a producer's fence that no other principal holds, `append
+    /// producer:NAME` is enough.
     ///
     /// # Errors
     ///
     /// Returns [`LockError::Call`] if looking up the fence is rejected or times out, and [`LockError::Kv`] if the
     /// removal is. After a timeout, the fence may have been removed.
     pub async fn remove(self, scope: FenceScope) -> Result<bool, LockError> {
-        let first = self.client.call(ListFencesRequest { from: Some(scope.clone()), limit: 1 }).await?.fences;
-        if first.first().is_none_or(|fence| fence.scope != scope) {
+        let found = self.client.call(ListFencesRequest { from: Some(scope.clone()), limit: 1 }).await?.fences;
+        if found.is_empty() {
             return Ok(false);
         }
-        // A transaction that removes a fence must write a key.
-        let marker = Op::put(FENCE_REMOVAL.key("last"), "");
-        self.client.kv().transact(Transaction::new().then(marker).then(Op::Unfence(scope))).await?;
+        self.client.kv().transact(Transaction::new().then(Op::Unfence(scope))).await?;
         Ok(true)
     }
 }

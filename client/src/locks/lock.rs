@@ -32,6 +32,7 @@ use crate::{
     keys::{
         kv::{Kv, KvError},
         watch::WatchEvent,
+        write_session::SessionKind,
     },
     locks::{
         key_watch::KeyWatch,
@@ -230,7 +231,8 @@ impl LockBuilder {
     /// the token to its own writes. Pass the token to other clients with [`Client::add_fencing_token`]. After the lease
     /// ends, no client can write to the scope until the next holder acquires the lock.
     ///
-    /// A key prefix must not be empty, and the lock must have a single slot.
+    /// A key prefix must not be empty, and the lock must have a single slot. The client needs the ACL rule `fence
+    /// SCOPE`, or `append producer:NAME` for a producer. Another principal needs `fence SCOPE` to use the token.
     ///
     /// One transaction can write to the scopes of at most [`TOKENS_MAX`](crate::protocol::limits::TOKENS_MAX) locks. A
     /// transaction that needs more tokens fails with [`Rejection::TooLarge`].
@@ -278,7 +280,7 @@ impl LockBuilder {
     /// After an error, this client neither holds the lock nor waits for it.
     pub async fn acquire(self) -> Result<Lock, LockError> {
         self.validate()?;
-        let kv = self.client.kv();
+        let kv = self.client.kv_in_session(SessionKind::Coordination);
         let hold = loop {
             // Request the lease and open the write session concurrently.
             let (hold, opened) = tokio::join!(self.grant_lease(self.ttl), kv.open_session());
@@ -309,7 +311,7 @@ impl LockBuilder {
 
         let taking = timeout(wait_timeout, taking).await;
         match taking.unwrap_or(Err(LockError::TimedOut)) {
-            Ok(grant) => self.into_lock(kv, leases.holder, grant).await,
+            Ok(grant) => self.into_lock(leases.holder, grant).await,
             Err(error) => {
                 // If the revocations below do not reach the cluster, the leases expire by themselves.
                 let AcquireLeases { holder: hold, waiter } = leases;
@@ -457,13 +459,13 @@ impl LockBuilder {
         fences.fold(Transaction::new().when(condition).then(claim), Transaction::then)
     }
 
-    async fn into_lock(self, kv: Kv, lease: Lease, grant: LockGrant) -> Result<Lock, LockError> {
+    async fn into_lock(self, lease: Lease, grant: LockGrant) -> Result<Lock, LockError> {
         let LockGrant { key, token, log_end_offset: end } = grant;
         if !self.scopes.is_empty() {
             self.client.add_scoped_fencing_token(token, self.scopes).await?;
         }
         let key_watch = KeyWatch::start(&self.client, key.clone(), token, Duration::ZERO);
-        Ok(Lock { key_watch, kv, client: self.client, lease, key, token, end })
+        Ok(Lock { key_watch, kv: self.client.kv(), client: self.client, lease, key, token, end })
     }
 }
 
@@ -642,7 +644,7 @@ impl Lock {
         self.end
     }
 
-    /// Returns a key-value handle for writes to the lock's scope. Clones share a session.
+    /// Returns a key-value handle for writes to the lock's scope.
     #[must_use]
     pub fn kv(&self) -> &Kv {
         &self.kv

@@ -1,6 +1,8 @@
 //! Listing the holders and waiters of locks.
 
-use crate::{Client, KvError, LockQueueEntry, RangeQuery, protocol::Revision, stored::kinds::LOCK_ENTRY};
+use crate::{
+    Client, KvError, Listing, LockQueueEntry, RangeQuery, protocol::Revision, stored::kinds::LOCK_ENTRY,
+};
 
 /// Inspects the holders and waiters of locks. Created by [`Client::locks`].
 #[derive(Clone, Copy, Debug)]
@@ -57,14 +59,15 @@ impl Locks<'_> {
     ///
     /// # Errors
     ///
-    /// Returns [`KvError::Read`] if a read is rejected or times out, or if the client is closed, and
-    /// [`KvError::Decode`] if an entry cannot be decoded.
-    pub async fn holders_with_prefix(self, prefix: &str) -> Result<Vec<(String, LockQueueEntry)>, KvError> {
+    /// Returns [`KvError::Read`] if a read is rejected or times out, or if the client is closed.
+    pub async fn holders_with_prefix(
+        self,
+        prefix: &str,
+    ) -> Result<Listing<(String, LockQueueEntry)>, KvError> {
         let entries =
             self.client.kv().all(RangeQuery::new(LOCK_ENTRY.range_for_name_prefix(prefix))).await?.page.items;
-        let mut entries: Vec<_> =
-            entries.iter().map(LockQueueEntry::decode_with_name).collect::<Result<_, _>>()?;
-        entries.retain(|(_, entry)| entry.token.is_some());
+        let mut entries: Listing<_> = entries.iter().map(LockQueueEntry::decode_with_name).collect();
+        entries.items.retain(|(_, entry)| entry.token.is_some());
         Ok(entries)
     }
 }

@@ -10,7 +10,7 @@ use crate::{
     },
     locks::lock::{LockError, LockQueueEntry},
     protocol::{KeyChange, RangeQuery, WatchQuery},
-    stored::{DecodeError, kinds::LOCK_ENTRY},
+    stored::{DecodeError, Listing, kinds::LOCK_ENTRY},
 };
 
 /// A change to a lock's queue.
@@ -90,17 +90,17 @@ impl Locks<'_> {
     ///
     /// # Errors
     ///
-    /// Returns [`KvError::Read`] if a read is rejected or times out, or if the client is closed, and
-    /// [`KvError::Decode`] if an entry cannot be decoded.
-    pub async fn list(self) -> Result<BTreeMap<String, Vec<LockQueueEntry>>, KvError> {
+    /// Returns [`KvError::Read`] if a read is rejected or times out, or if the client is closed.
+    pub async fn list(self) -> Result<Listing<(String, Vec<LockQueueEntry>)>, KvError> {
         let queues = self.client.kv().all(RangeQuery::new(LOCK_ENTRY.all_keys())).await?;
         let mut locks = BTreeMap::<_, Vec<_>>::new();
-        for item in &queues.page.items {
-            let (lock, entry) = LockQueueEntry::decode_with_name(item)?;
+        let Listing { items, decode_errors } =
+            queues.page.items.iter().map(LockQueueEntry::decode_with_name).collect();
+        for (lock, entry) in items {
             locks.entry(lock).or_default().push(entry);
         }
         locks.values_mut().for_each(|entries| entries.sort_by_key(|entry| entry.enqueued_revision));
-        Ok(locks)
+        Ok(Listing { items: locks.into_iter().collect(), decode_errors })
     }
 
     /// Watches all locks from now on.

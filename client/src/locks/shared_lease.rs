@@ -25,6 +25,7 @@ use super::{
 };
 use crate::{
     CallError, Client, Compare, CompareOp, KeyRange, Kv, KvError, Lease, LeaseValidity, Op, Transaction,
+    keys::write_session::SessionKind,
     protocol::{SessionPurpose, Token},
     stored::{is_valid_object_name, kinds::LOCK_ENTRY},
 };
@@ -71,7 +72,7 @@ impl SharedLeases {
         let lease = client.lease_for_purpose(SessionPurpose::Lock, ttl).await?;
         let shared = Arc::new(SharedLease {
             lease,
-            kv: client.kv(),
+            kv: client.kv_in_session(SessionKind::Coordination),
             use_count: AtomicU64::new(0),
             is_retired: AtomicBool::new(false),
         });

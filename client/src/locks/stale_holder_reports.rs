@@ -1,7 +1,7 @@
 //! Reports of stale lock holders: clients that tried to write after losing their lock. The brokers reject such writes,
 //! and each report is kept for an hour.
 //!
-//! The rejected client writes the report itself, once per fencing token.
+//! The rejected client writes the report itself, once per fencing token. It needs the ACL rule `fence SCOPE` for that.
 
 use std::time::Duration;
 
@@ -17,7 +17,7 @@ use crate::{
     network::driver_commands::DriverCommand,
     protocol::{Compare, FenceScope, KeyValue, Op, RangeQuery, Rejection, Revision, Token},
     stored::{
-        DecodeError, StoredValue as _,
+        StoredValue as _,
         locks::{REJECTED_WRITE, RejectedWriteReport},
     },
 };
@@ -40,7 +40,8 @@ pub struct StaleLockHolder {
 
 impl Locks<'_> {
     /// Returns the former holders of a lock whose writes to its fenced scope were rejected in the last hour. A former
-    /// holder is missing if it lost its connection before it could report the rejection.
+    /// holder is missing if it lost its connection before it could report the rejection, or lacks the ACL rule
+    /// `fence SCOPE`. Reading the reports requires `read state`.
     ///
     /// # Errors
     ///
@@ -50,8 +51,12 @@ impl Locks<'_> {
         let reports = self.client.kv().all(RangeQuery::new(REJECTED_WRITE.all_keys())).await?;
         let mut all = Vec::new();
         for report in &reports.page.items {
-            let token = parse_token_from_report(report).ok_or_else(|| DecodeError::malformed(&report.key))?;
-            let RejectedWriteReport { scope, needed, at_ms } = RejectedWriteReport::decode(report)?;
+            // A malformed report may be about another lock.
+            let (Some(token), Ok(RejectedWriteReport { scope, needed, at_ms })) =
+                (parse_token_from_report(report), RejectedWriteReport::decode(report))
+            else {
+                continue;
+            };
 
             // A client that does not know the scopes of a token may report it for any rejected write. Count the report
             // for this lock only if this lock also issued the token that the write needed.
@@ -97,7 +102,8 @@ impl Client {
             .ok_or(CallError::Closed)?;
 
         for token in tokens.into_iter().filter(|token| *token <= attempt.needed) {
-            let key = REJECTED_WRITE.key(&format!("{:016x}", token.0));
+            let key =
+                REJECTED_WRITE.key_with_suffix(&attempt.scope.qualified_name(), format!("{:016x}", token.0));
             if self.kv().get(key.clone()).await?.is_some() {
                 continue;
             }
@@ -111,6 +117,6 @@ impl Client {
 
 /// Parses the fencing token in the key of a report.
 fn parse_token_from_report(report: &KeyValue) -> Option<Token> {
-    let (digits, _) = REJECTED_WRITE.parse(&report.key)?;
-    u64::from_str_radix(digits, 16).ok().map(Token)
+    let (_, digits) = report.key.split_last_chunk::<16>()?;
+    u64::from_str_radix(str::from_utf8(digits).ok()?, 16).ok().map(Token)
 }

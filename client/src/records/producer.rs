@@ -189,10 +189,17 @@ impl Producer {
         self.is_alive_with_timeout(self.inner.settings.request_timeout).await
     }
 
+    /// Returns whether the producer has no session, or two thirds of its TTL are guaranteed to remain.
+    pub(crate) fn is_recently_renewed(&self) -> bool {
+        self.inner.session_ttl_and_age.as_ref().is_none_or(|(ttl, renewed)| {
+            renewed.lock().unwrap_or_else(PoisonError::into_inner).elapsed() <= *ttl / 3
+        })
+    }
+
     pub(crate) async fn is_alive_with_timeout(&self, timeout: Duration) -> Result<bool, CallError> {
-        let Some((ttl, renewed)) = &self.inner.session_ttl_and_age else { return Ok(true) };
+        let Some((_, renewed)) = &self.inner.session_ttl_and_age else { return Ok(true) };
         let renewed = || renewed.lock().unwrap_or_else(PoisonError::into_inner);
-        if renewed().elapsed() > *ttl / 3 {
+        if !self.is_recently_renewed() {
             let sent_at = Stopwatch::start(self.inner.client.config());
             let renewal = KeepAliveRequest { sessions: vec![self.inner.initial_state.id] };
             match self.inner.client.call_with_timeout(renewal, TargetBroker::Leader, timeout).await {

@@ -39,7 +39,8 @@ impl Producers<'_> {
     }
 
     /// Returns a page of the producers, sorted by name and starting at `from` (inclusive). The page has at most `limit`
-    /// producers, fewer if they do not fit in one response, and the first name of the next page.
+    /// producers, fewer if they do not fit in one response, and the first name of the next page. With a name and a
+    /// limit of 1, the page has only that producer.
     ///
     /// # Errors
     ///
@@ -76,7 +77,7 @@ impl Producers<'_> {
     /// Returns [`CallError::Rejected`] if the producer does not exist or `epoch` is stale. See [`CallError`] for the
     /// other errors.
     pub async fn retire(self, producer: ProducerId, epoch: Epoch) -> Result<Sequence, CallError> {
-        Ok(self.client.call(RetireRequest { producer, epoch, delete: false }).await?.next)
+        Ok(self.client.call(RetireRequest { producer, epoch, delete: false, if_next: None }).await?.next)
     }
 
     /// Deletes a producer name from the producer table. Its records stay, and the producer accepts no more writes.
@@ -89,7 +90,9 @@ impl Producers<'_> {
     /// group needs the name. See [`CallError`] for the other errors.
     pub async fn delete(self, name: &str) -> Result<bool, CallError> {
         let Some(known) = self.get(name).await? else { return Ok(false) };
-        self.client.call(RetireRequest { producer: known.id, epoch: known.epoch, delete: true }).await?;
+        self.client
+            .call(RetireRequest { producer: known.id, epoch: known.epoch, delete: true, if_next: None })
+            .await?;
         Ok(true)
     }
 }

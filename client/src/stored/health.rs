@@ -6,11 +6,53 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::{DecodeError, KeyKind, Namespace, StoredValue};
-use crate::{Client, KvError, Op, RangeQuery};
+use super::{DecodeError, KeyKind, Listing, Namespace, StoredValue};
+use crate::{Client, KvError, LeaseId, Op, RangeQuery};
 
 /// The [`HealthReport`] of the object `@NAMESPACE/NAME`.
 pub(super) const REPORT: KeyKind = Namespace::HEALTH.kind("report");
+
+/// The [`CertificateReport`] of one process of the object `@NAMESPACE/NAME`. The suffix is the lease of the key.
+pub(super) const CERTIFICATES: KeyKind = Namespace::HEALTH.kind("certificates");
+
+/// The certificates that a running process depends on. `sequor check` warns before they expire.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CertificateReport(pub Vec<ReportedCertificate>);
+
+impl StoredValue for CertificateReport {
+    const FORMAT: u8 = 1;
+}
+
+/// One certificate of a [`CertificateReport`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ReportedCertificate {
+    /// Identifies the certificate in a sentence, as in "the server certificate of the gateway db1".
+    pub subject: String,
+    /// The last second in which the certificate is valid, in seconds since the Unix epoch.
+    pub expires: u64,
+    /// How the operator renews it.
+    pub advice: String,
+}
+
+impl CertificateReport {
+    /// Returns the op that publishes this report for the object `name`, until `lease` ends. The object's ACL rule
+    /// allows the op.
+    #[must_use]
+    pub fn put_op(&self, namespace: Namespace, name: &str, lease: LeaseId) -> Op {
+        let key = CERTIFICATES.key_with_suffix(&namespace.lock_name(name), format!("{:016x}", lease.0));
+        Op::put(key, self.encode()).with_lease(lease)
+    }
+
+    /// Returns the reports of all running processes.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`KvError::Read`] if a read is rejected or times out.
+    pub async fn read_all(client: &Client) -> Result<Listing<Self>, KvError> {
+        let items = client.kv().all(RangeQuery::new(CERTIFICATES.all_keys())).await?.page.items;
+        Ok(items.iter().map(Self::decode).collect())
+    }
+}
 
 /// A critical problem of an extension's object. A healthy object has no report.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -32,15 +32,16 @@ mod golden;
 pub mod groups;
 pub mod health;
 pub(crate) mod ids;
+mod listing;
 pub(crate) mod locks;
 mod verify;
 
 pub use golden::GoldenSamples;
-pub use ids::StoredReservation;
+pub use listing::Listing;
 pub use verify::{STORED_TYPES, find_undecodable_values};
 
 #[doc(inline)]
 pub use crate::protocol::stored::{
-    Counter, DecodeError, DecodeErrorKind, KeyKind, Namespace, ReservedKey, StoredType, StoredValue,
-    is_valid_object_name, kinds,
+    Counter, DecodeError, DecodeErrorKind, KeyKind, Namespace, ReservedKey, StoredReservation, StoredType,
+    StoredValue, is_valid_object_name, kinds,
 };

@@ -2,34 +2,30 @@
 
 use futures_util::future::try_join_all;
 
-use super::{Counter, DecodeError, StoredType, groups, health, ids, kinds, locks};
+use super::{DecodeError, StoredType, health, kinds, locks};
 use crate::{
     Kv, KvError, RangeQuery,
-    protocol::stored::{
-        AuditEntry, ConsumerGroupState, IdSequenceDefinition, InitialBacklogCount, LastBackup, RecoveryState,
-    },
+    protocol::stored::{AuditEntry, LastBackup, RecoveryState, VALIDATED_TYPES},
 };
 
 /// The types that the brokers and this library store.
-pub const STORED_TYPES: &[StoredType] = &[
+pub const STORED_TYPES: &[StoredType] = &{
+    let mut all = [VALIDATED_TYPES[0]; VALIDATED_TYPES.len() + OTHER_TYPES.len()];
+    let (validated, others) = all.split_at_mut(VALIDATED_TYPES.len());
+    validated.copy_from_slice(VALIDATED_TYPES);
+    others.copy_from_slice(OTHER_TYPES);
+    all
+};
+
+/// The types that the leader does not validate.
+const OTHER_TYPES: &[StoredType] = &[
     StoredType::new::<AuditEntry>(kinds::AUDIT_ENTRY),
-    StoredType::new::<locks::StoredLockEntry>(kinds::LOCK_ENTRY),
+    StoredType::new::<AuditEntry>(kinds::CLIENT_AUDIT_ENTRY),
     StoredType::new::<locks::RejectedWriteReport>(locks::REJECTED_WRITE),
-    StoredType::new::<Counter>(kinds::ID_COUNTER),
-    StoredType::new::<IdSequenceDefinition>(kinds::ID_DEFINITION),
-    StoredType::new::<ids::StoredAllocation>(ids::ALLOCATION),
-    StoredType::new::<Counter>(ids::ALLOCATION_BYTES),
-    StoredType::new::<Counter>(ids::START),
-    StoredType::new::<ids::StoredReservation>(ids::RESERVATION),
-    StoredType::new::<Counter>(kinds::ID_RESUMED),
     StoredType::new::<RecoveryState>(kinds::RECOVERY_STATE),
     StoredType::new::<LastBackup>(kinds::LAST_BACKUP),
-    StoredType::new::<ConsumerGroupState>(kinds::GROUP_OFFSET),
-    StoredType::new::<InitialBacklogCount>(kinds::GROUP_BACKLOG),
-    StoredType::new::<groups::ApplicationState>(groups::STATE),
-    StoredType::new::<groups::StoredDeadLetter>(kinds::DEAD_LETTER),
-    StoredType::new::<groups::DeadLetterOverflow>(groups::DEAD_LETTER_OVERFLOW),
     StoredType::new::<health::HealthReport>(health::REPORT),
+    StoredType::new::<health::CertificateReport>(health::CERTIFICATES),
 ];
 
 /// Returns the first key of each type whose value cannot be decoded.
@@ -72,8 +68,9 @@ mod tests {
     use crate::{
         protocol::{
             FenceScope, HashPartition, LeaseId, Offset, ProcessedRecordCounts, RecordFilter, Revision, Token,
+            stored::{ConsumerGroupState, IdSequenceDefinition, InitialBacklogCount},
         },
-        stored::GoldenSamples,
+        stored::{Counter, GoldenSamples, groups, ids},
     };
 
     fn sample_group() -> ConsumerGroupState {
@@ -146,6 +143,11 @@ mod tests {
             })
             .with(&groups::DeadLetterOverflow("rest".into()))
             .with(&report)
+            .with(&health::CertificateReport(vec![health::ReportedCertificate {
+                subject: "it".into(),
+                expires: 300,
+                advice: "renew".into(),
+            }]))
             .assert_matches_file(
                 STORED_TYPES,
                 concat!(env!("CARGO_MANIFEST_DIR"), "/tests/stored-values.txt"),

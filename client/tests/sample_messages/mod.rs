@@ -24,15 +24,16 @@ use sequor_client::{
         OpenProducerRequest, OpenSessionRequest, OperationPanicCount, PreviewCursor, PreviewRetentionRequest,
         PreviewRetentionResponse, ProcessedRecordCounts, ProducerId, ProducerInfo, ProducerPage,
         ProtocolFeature, RaftRole, RaiseFeatureLevelRequest, RangeQuery, RangeRequest, RangeResult,
-        ReadConsistency, RecordFilter, RejectedClientStats, RejectedPeer, Rejection, RemovalId, Request,
-        RequestMetadata, ResolveRequest, ResourceUsage, Response, RetainRequest, RetainResponse,
-        RetentionPreview, RetentionRule, RetentionScope, RetentionStatus, RetireRequest, RetireResponse,
-        Revision, RevokeRequest, SegmentResourceKind, Sequence, SequenceOutcome, ServerHello, SessionPurpose,
-        SetRetentionRuleRequest, StageRequest, StageTarget, StagedAction, StateHash, StoredBatch,
-        SubscribeRequest, SubscriptionBatches, Timeline, Token, TopicChange, TopicErasure, TopicError,
-        TopicId, TopicInfo, TopicPosition, TopicRecordCounts, TopicRetention, TransactionError,
-        TransactionId, TransactionInfo, TransactionOwner, TransactionResult, TrimRequest, TrimResponse,
-        TxnBranch, TxnRequest, WatchBatch, WatchQuery, WatchResponse,
+        ReadConsistency, RecordFilter, RejectedClientStats, RejectedPeer, Rejection, ReleaseCursor,
+        ReleaseRequest, ReleaseResponse, RemovalId, Request, RequestMetadata, ResolveRequest, ResourceUsage,
+        Response, RetainRequest, RetainResponse, RetentionPreview, RetentionRule, RetentionScope,
+        RetentionStatus, RetireRequest, RetireResponse, Revision, RevokeRequest, SegmentResourceKind,
+        Sequence, SequenceOutcome, ServerHello, SessionPurpose, SetRetentionRuleRequest, StageRequest,
+        StageTarget, StagedAction, StateHash, StoredBatch, SubscribeRequest, SubscriptionBatches, Timeline,
+        Token, TopicChange, TopicErasure, TopicError, TopicId, TopicInfo, TopicPosition, TopicRecordCounts,
+        TopicRetention, TransactionError, TransactionId, TransactionInfo, TransactionOwner,
+        TransactionResult, TrimRequest, TrimResponse, TxnBranch, TxnRequest, WatchBatch, WatchQuery,
+        WatchResponse,
         batch::{BatchBuilder, Record},
     },
 };
@@ -129,7 +130,8 @@ pub(crate) fn requests() -> Vec<(&'static str, RequestMetadata, Request)> {
         requested_id: None,
     };
 
-    let retire = RetireRequest { producer: ProducerId(0x0102), epoch: Epoch(3), delete: false };
+    let retire =
+        RetireRequest { producer: ProducerId(0x0102), epoch: Epoch(3), delete: false, if_next: None };
     let annotate = AnnotateRequest { producer: ProducerId(0x0102), note: "ask somebody".into() };
     let producer = Some("migrations/db7".into());
     let partition = Some(HashPartition { number: 3, of: NonZeroU32::new(8).unwrap() });
@@ -247,6 +249,16 @@ pub(crate) fn requests() -> Vec<(&'static str, RequestMetadata, Request)> {
         ),
         ("list-retention-rules", plain.clone(), ListRetentionRulesRequest.into()),
         ("preview-retention", plain.clone(), preview_request().into()),
+        (
+            "release",
+            plain.clone(),
+            ReleaseRequest {
+                principal: "shop".into(),
+                deletes_producers: true,
+                from: Some(ReleaseCursor::FIRST),
+            }
+            .into(),
+        ),
         (
             "list-transactions",
             plain.clone(),
@@ -581,6 +593,13 @@ pub(crate) fn responses() -> Vec<(&'static str, Response)> {
         ("retention-rule-set", Response::SetRetentionRule(())),
         ("retention-rules", Response::ListRetentionRules(vec![topic().retention_rule])),
         ("retention-preview", Response::PreviewRetention(preview_response())),
+        (
+            "released",
+            Response::Release(ReleaseResponse {
+                held: vec![(LimitedResourceKind::Leases, 300)],
+                next: Some(ReleaseCursor::Producers("shop/7".into())),
+            }),
+        ),
         ("accepted", Response::Accepted(appended.clone())),
         ("appended", Response::Append(appended)),
         (
@@ -803,6 +822,17 @@ pub(crate) fn rejections() -> Vec<(&'static str, Rejection)> {
         ("sequence-in-doubt", Rejection::SequenceInDoubt { first: Sequence(512) }),
         ("disk-full", Rejection::DiskFull { is_temporary: true }),
         ("before-window", Rejection::BeforeWindow { requested: Offset(3), first: Offset(70_000) }),
+        ("invalid-stored-value", Rejection::InvalidStoredValue { key: "\0k".into(), reason: "why".into() }),
+        (
+            "share-exceeded",
+            Rejection::ShareExceeded {
+                client: "shop".into(),
+                of: LimitedResourceKind::Fences,
+                count: 3584,
+                limit: 3584,
+            },
+        ),
+        ("principal-has-rules", Rejection::PrincipalHasRules { client: "shop".into() }),
     ]
 }
 

@@ -7,6 +7,8 @@ pub mod address;
 pub mod cert_error;
 #[cfg(feature = "certificate")]
 pub mod certificate;
+#[cfg(feature = "certificate")]
+pub mod client_certificates;
 pub mod close_codes;
 pub mod congestion;
 pub mod context_file;

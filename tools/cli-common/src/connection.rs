@@ -204,6 +204,7 @@ fn rejection_exit_code(rejection: &Rejection) -> CliExitCode {
         | Rejection::OffsetOutOfRange { .. }
         | Rejection::NoSuchLease { .. }
         | Rejection::InvalidCounter { .. }
+        | Rejection::InvalidStoredValue { .. }
         | Rejection::FencingTokenRequired { .. }
         | Rejection::FenceOverlaps { .. }
         | Rejection::ProducerInUse { .. }

@@ -26,6 +26,9 @@ pub(crate) struct Dispatcher {
     pub(crate) etcd: EtcdApi,
     pub(crate) log: LogApi,
     pub(crate) ui: WebUi,
+    /// Whether the log and id sequences are served.
+    pub(crate) serves_http: bool,
+    pub(crate) serves_web_ui: bool,
 }
 
 impl Protocol for Dispatcher {
@@ -55,11 +58,28 @@ impl Dispatcher {
         Box::pin(self.gateway.auth.authenticate_and_handle(&peer, request, needs_token, route)).await
     }
 
+    /// Returns 501 for a path of a protocol that is switched off.
+    fn check_enabled(&self, path: &str) -> Result<(), HttpError> {
+        let (protocol, switch) =
+            if !self.serves_http && (log::is_log_path(path) || path.starts_with(ids::PATH)) {
+                ("the HTTP API", "--no-http")
+            } else if !self.serves_web_ui && web_ui::is_web_ui_path(path) {
+                ("the web UI", "--no-web-ui")
+            } else {
+                return Ok(());
+            };
+        Err(HttpError::new(
+            501,
+            format!("{protocol} is disabled at this gateway: start the gateway without {switch}"),
+        ))
+    }
+
     async fn route(
         &self,
         request: Request,
         caller: Option<AuthenticatedUser>,
     ) -> Result<Response, HttpError> {
+        self.check_enabled(request.uri().path())?;
         let user = self.gateway.resolve_user(caller).await?;
         match request.uri().path() {
             path if log::is_log_path(path) => self.log.handle(user, request).await,

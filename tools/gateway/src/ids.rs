@@ -55,7 +55,7 @@ pub(crate) async fn allocate(user: &User, request: Request) -> Result<Response, 
     let name = name.map_err(|_| to_http_error(&IdSequenceError::InvalidName))?;
     let params: AllocationParams = serde_urlencoded::from_str(request.uri.query().unwrap_or_default())
         .map_err(|error| HttpError::malformed(format!("invalid query string: {error}")))?;
-    let sequence = user.kv.ids(name).start_at(params.start);
+    let sequence = user.client.ids(name).start_at(params.start);
     let sequence = if params.must_exist { sequence.must_exist() } else { sequence };
 
     let count = params.count.unwrap_or(1);

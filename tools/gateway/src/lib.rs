@@ -62,14 +62,15 @@ use crate::{
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
 
 const EXAMPLES: &str = "\
-Topics are at http://ADDRESS/v1/log/TOPIC, and etcd clients use the same ADDRESS. Gateways are stateless, so any \
-number of them can serve one cluster. `sequor dev` starts one automatically. The web UI is at http://ADDRESS/.
+Topics are at http://ADDRESS/v1/log/TOPIC. With --etcd, etcd clients use the same ADDRESS. Gateways are stateless, so \
+any number of them can serve one cluster. `sequor dev` starts one automatically. The web UI is at http://ADDRESS/.
 
 Examples:
   sequor gateway
   curl -X POST localhost:4437/v1/log/orders -H 'content-type: application/json' -d '{\"id\":1}' \\
        -H 'producer-id: shop' -H 'producer-epoch: 0' -H 'producer-seq: 0'
   curl 'localhost:4437/v1/log/orders?offset=-1&live=sse'
+  sequor gateway --etcd
   etcdctl --endpoints 127.0.0.1:4437 put config/mode fast
   sequor gateway --kafka-listen 127.0.0.1:9092
   sequor gateway --listen 0.0.0.0:4437 --tls-cert gateway.pem --tls-key gateway.key --bearer-tokens tokens.txt";
@@ -83,13 +84,25 @@ pub struct GatewayArgs {
     #[arg(value_delimiter = ',')]
     listen: Vec<SocketAddr>,
 
+    /// Do not serve topics and id sequences over HTTP. Health checks and metrics are always served.
+    #[arg(long)]
+    no_http: bool,
+
+    /// Do not serve the web UI.
+    #[arg(long)]
+    no_web_ui: bool,
+
+    /// Serve etcd's API.
+    #[arg(long)]
+    etcd: bool,
+
     /// The URL to advertise to etcd clients, such as `https://gw1.example:2379`. Default: the last listen address, with
     /// this machine's host name in place of 0.0.0.0.
     #[arg(long, env = env_unless_empty("SEQUOR_GATEWAY_ADVERTISE"), value_name = "URL")]
     #[arg(value_parser = parse_advertise_url)]
     advertise: Option<String>,
 
-    /// Address to listen on for Kafka clients, such as 127.0.0.1:9092. With bearer tokens, they use SASL PLAIN.
+    /// Serve Kafka clients at this address, such as 127.0.0.1:9092. With bearer tokens, they use SASL PLAIN.
     #[arg(long, env = env_unless_empty("SEQUOR_KAFKA_LISTEN"), value_name = "IP:PORT")]
     kafka_listen: Option<SocketAddr>,
 
@@ -242,24 +255,31 @@ async fn serve(args: GatewayArgs, global: &GlobalArgs) -> Result<(), CliError> {
     }
 
     let url = args.advertise.unwrap_or_else(|| format!("{scheme}://{}", advertised_host(last)));
+    if let Some(tls) = &tls {
+        tokio::spawn(server::certificate_expiry::publish_reports(client.clone(), tls.clone(), url.clone()));
+    }
+    let has_users = auth.is_required();
     let dispatcher: Arc<dyn Protocol> = Arc::new(Dispatcher {
-        gateway: GatewayState::new(auth, client.clone(), args.max_watches),
-        etcd: EtcdApi::start(client.clone(), timeline, url.clone()).await,
+        gateway: GatewayState::new(auth, client.clone(), args.max_watches).with_tls(tls.clone()),
+        etcd: EtcdApi::start(client.clone(), timeline, url.clone(), args.etcd).await,
         log: LogApi::new(timeline, args.long_poll),
         ui: WebUi::new(args.dev, tls.is_some()),
+        serves_http: !args.no_http,
+        serves_web_ui: !args.no_web_ui,
     });
     listeners.extend(http_listeners.into_iter().map(|listener| (listener, Arc::clone(&dispatcher))));
 
-    buffered_stdout::print_notice(
-        "sequor gateway",
-        &format!("topics are at {scheme}://{first}/v1/log/TOPIC"),
-    );
-    buffered_stdout::print_notice("sequor gateway", &format!("serving etcd's API at {url}"));
-    buffered_stdout::print_notice(
-        "sequor gateway",
-        &format!("the web UI is at {scheme}://{}/", advertised_host(first)),
-    );
-    server::serve(listeners, tls, wait_for_shutdown(&mut stop)).await;
+    for (is_served, notice) in [
+        (!args.no_http, format!("topics are at {scheme}://{first}/v1/log/TOPIC")),
+        (args.no_http, format!("the health check is at {scheme}://{first}/readyz")),
+        (args.etcd, format!("serving etcd's API at {url}")),
+        (!args.no_web_ui, format!("the web UI is at {scheme}://{}/", advertised_host(first))),
+    ] {
+        if is_served {
+            buffered_stdout::print_notice("sequor gateway", &notice);
+        }
+    }
+    server::serve(listeners, tls, has_users, wait_for_shutdown(&mut stop)).await;
     if let Some(kafka) = kafka {
         kafka.unregister_gateway().await;
     }

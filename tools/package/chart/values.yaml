@@ -37,7 +37,7 @@ gateway:
   # The host name at which clients reach one gateway. It must contain $(POD_NAME) unless there is only one.
   # Default: $(POD_NAME).RELEASE-gateway.NAMESPACE.svc
   advertisedHost: ""
-  # More arguments of `sequor gateway`.
+  # More arguments of `sequor gateway`, such as --etcd for etcd clients.
   extraArgs: []
   resources:
     requests: { cpu: 250m, memory: 256Mi }

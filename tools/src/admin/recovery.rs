@@ -159,7 +159,7 @@ async fn execute(client: &Client, command: RecoveryCommand) -> Result<String, Re
         RecoveryCommand::ResumeIds { name: Some(name), skip, .. } => {
             recovery.resume_sequence(&name, skip).await?;
             let resumed =
-                client.id_sequences(&name).await?.into_iter().find(|sequence| sequence.name == name);
+                client.id_sequences(&name).await?.items.into_iter().find(|sequence| sequence.name == name);
             let details = resumed.map(|sequence| {
                 let note =
                     if sequence.is_deleted { ". The backup has no sequence with this name" } else { "" };

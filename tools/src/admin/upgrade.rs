@@ -32,7 +32,7 @@ Exit code 3: a broker is unreachable, does not support the level, or has another
 
 Examples:
   sequor upgrade finalize
-  sequor upgrade finalize --level 4")]
+  sequor upgrade finalize --level 5")]
     Finalize {
         /// The new level. Default: the highest one that any broker supports.
         #[arg(long)]

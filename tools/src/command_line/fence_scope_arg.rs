@@ -21,16 +21,6 @@ pub(crate) fn parse_scope(text: &str) -> Result<FenceScope, String> {
     })
 }
 
-/// Formats a scope in the command line syntax.
-pub(crate) fn format_scope(scope: &FenceScope) -> String {
-    match scope {
-        FenceScope::Log => "log".to_owned(),
-        FenceScope::Producer(name) => format!("producer:{name}"),
-        FenceScope::Topic(name) => format!("topic:{name}"),
-        FenceScope::Prefix(prefix) => format!("keys:{}", String::from_utf8_lossy(prefix)),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -38,7 +28,7 @@ mod tests {
     #[test]
     fn scope_round_trips_through_its_text_form() {
         for text in ["log", "producer:import/1", "topic:orders", "keys:log", "keys:producer:x", "keys:"] {
-            assert_eq!(format_scope(&parse_scope(text).unwrap()), text);
+            assert_eq!(parse_scope(text).unwrap().qualified_name(), text);
         }
         assert_eq!(parse_scope("deploy/"), parse_scope("keys:deploy/"));
         assert!(parse_scope("").unwrap_err().contains("variable"));

@@ -6,6 +6,7 @@ use std::{collections::BTreeMap, time::Duration};
 use sequor_cli_common::{
     exit_codes::{CliError, CliExitCode},
     global_flags::OutputFormat,
+    reports::decode_errors,
     terminal::{
         buffered_stdout::{self, BufferedStdout},
         humanize::format_ungrouped_count as count,
@@ -13,7 +14,7 @@ use sequor_cli_common::{
         table::{RowStyle, Table},
     },
 };
-use sequor_client::{Client, ConsumerError, ConsumerGroupState, GroupLag, TailRecord};
+use sequor_client::{Client, ConsumerError, ConsumerGroupState, GroupLag, TailRecord, stored::Namespace};
 use serde::Serialize;
 use tokio::time::timeout;
 
@@ -49,13 +50,6 @@ async fn scan_log_best_effort<T>(
         Err(_) | Ok(Err(CliError::Message { exit: CliExitCode::NotAllowed, .. })) => Ok(None),
         Ok(found) => found.map(Some),
     }
-}
-
-/// Returns the lags of all groups. Fails if a group is unreadable, which the brokers' lag list would silently omit.
-pub(crate) async fn fetch_all_group_lags(client: &Client) -> Result<Vec<GroupLag>, CliError> {
-    let (readable, lags) = tokio::join!(client.groups().list(), client.groups().lags());
-    readable?;
-    Ok(lags?)
 }
 
 /// Returns the status of each group in `lags`, scanning the log for exact counts where possible.
@@ -176,7 +170,9 @@ pub(crate) fn format_ms_as_seconds(ms: u64) -> String {
 }
 
 pub(super) async fn list_groups(client: &Client, format: OutputFormat) -> Result<(), CliError> {
-    let all = fetch_group_statuses(client, fetch_all_group_lags(client).await?).await?;
+    let lags = client.groups().lags().await?;
+    decode_errors::warn_incomplete(&lags.decode_errors);
+    let all = fetch_group_statuses(client, lags.items).await?;
     let mut output = BufferedStdout::new();
     if format == OutputFormat::Json {
         for status in &all {
@@ -185,12 +181,9 @@ pub(super) async fn list_groups(client: &Client, format: OutputFormat) -> Result
         return output.flush().await;
     }
 
-    let holders: BTreeMap<_, _> = client
-        .locks()
-        .holders_with_prefix(&sequor_client::stored::Namespace::GROUP.lock_name(""))
-        .await?
-        .into_iter()
-        .collect();
+    let locks = client.locks().holders_with_prefix(&Namespace::GROUP.lock_name("")).await?;
+    decode_errors::warn_incomplete(&locks.decode_errors);
+    let holders: BTreeMap<_, _> = locks.items.into_iter().collect();
 
     let mut table = Table::new(["group", "position", "lag", "dead letters", "last commit", "active member"]);
     for status in &all {

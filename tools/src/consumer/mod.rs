@@ -31,12 +31,12 @@ use sequor_cli_common::{
     },
 };
 use sequor_client::{
-    CallError, Client, ConsumerError, ConsumerGroupState, GroupLag, LockError, UnprocessedRecords,
+    CallError, Client, ConsumerError, ConsumerGroupState, GroupLag, KvError, LockError, UnprocessedRecords,
     protocol::{Offset, RecordFilter, Rejection, partition},
 };
 use serde::de::IgnoredAny;
 
-pub(crate) use self::lag::{GroupStatus, fetch_all_group_lags, fetch_group_statuses, format_ms_as_seconds};
+pub(crate) use self::lag::{GroupStatus, fetch_group_statuses, format_ms_as_seconds};
 use self::{
     dead_letters::DeadLettersArgs,
     group_member::GroupMember,
@@ -317,26 +317,7 @@ pub(crate) async fn run(args: ConsumerArgs, global: &GlobalArgs) -> Result<(), C
                 seek(&client, group, offset, yes).await
             }
             ConsumerCommand::DeadLetters(args) => dead_letters::run(&client, args).await,
-            ConsumerCommand::Delete { group, .. } => {
-                check_no_kafka_member(&client.groups().lags_of(&group).await?)?;
-                for existing in find_group(&client, &group).await? {
-                    if existing.name == group && existing.parent_or_own_name() != group {
-                        return Err(CliExitCode::Precondition.with_message(format!(
-                            "nothing was deleted: {} is a partition, and cannot be deleted on its own. `sequor \
-                             consumer delete {}` deletes the group with all of its partitions",
-                            sanitize(&group),
-                            shell_quoting::quote_path(existing.parent_or_own_name().as_ref())
-                        )));
-                    }
-                }
-
-                // Succeed even if the group no longer exists: another client may have deleted it first.
-                match client.groups().delete(&group).await {
-                    Ok(_) => Ok(()),
-                    Err(LockError::Call(error)) => Err(map_delete_error(error)),
-                    Err(error) => Err(error.into()),
-                }
-            }
+            ConsumerCommand::Delete { group, .. } => delete_group(&client, &group).await,
         }
     };
     let done =
@@ -463,6 +444,39 @@ fn seek_error_to_cli_error(error: ConsumerError) -> CliError {
         )
     };
     CliExitCode::Precondition.with_message(format!("the group's offset was not changed: {problem}"))
+}
+
+async fn delete_group(client: &Client, group: &str) -> Result<(), CliError> {
+    let if_not_deleted = match client.groups().partitions(group).await {
+        Err(KvError::Decode(_)) => Err(partition_not_deleted(group)),
+        // An incomplete group has no partitions, but can be deleted.
+        Ok(stored) if stored.is_empty() => Err(no_such_group(group)),
+        stored => {
+            if stored?.iter().any(|it| it.name == group && it.parent_or_own_name() != group) {
+                return Err(partition_not_deleted(group));
+            }
+            check_no_kafka_member(&client.groups().lags_of(group).await?)?;
+            // Succeed even if the group no longer exists: another client may have deleted it first.
+            Ok(())
+        }
+    };
+
+    match client.groups().delete(group).await {
+        Ok(true) => Ok(()),
+        Ok(false) => if_not_deleted,
+        Err(LockError::Call(error)) => Err(map_delete_error(error)),
+        Err(error) => Err(error.into()),
+    }
+}
+
+fn partition_not_deleted(partition: &str) -> CliError {
+    let group = partition.rsplit_once('/').map_or(partition, |(group, _)| group);
+    CliExitCode::Precondition.with_message(format!(
+        "nothing was deleted: {} is a partition, and cannot be deleted on its own. `sequor consumer delete {}` \
+         deletes the group with all of its partitions",
+        sanitize(partition),
+        shell_quoting::quote_path(group.as_ref())
+    ))
 }
 
 async fn skip_trimmed_records(client: &Client, group: &str) -> Result<(), CliError> {

@@ -18,6 +18,10 @@ use crate::{
 /// Delay before retrying after an error.
 pub(super) const RETRY_DELAY: Duration = Duration::from_secs(1);
 
+/// The `SEQUOR_CONTEXT` of a command without a context. If the variable were unset, the command would find the worker's
+/// default context file. The error for a missing file shows this text.
+const NO_CONTEXT: &str = "/nonexistent/(see sequor cron run --command-context)";
+
 pub(super) fn log(text: &str) {
     buffered_stdout::print_notice("sequor cron", &sanitize(text));
 }
@@ -61,6 +65,8 @@ pub(super) struct ClaimedRun {
     pub(super) scheduled_run: ScheduledRun,
     pub(super) schedule_client: ScheduleClient,
     pub(super) supervisor: Supervisor,
+    /// The path of the context file for the command, if it may use the cluster.
+    pub(super) command_context: Option<String>,
     /// Is notified if the schedule is paused, or this machine no longer allows it.
     pub(super) stop_retries_signal: Arc<Notify>,
 }
@@ -98,7 +104,11 @@ impl ClaimedRun {
                 leave_running: schedule.leave_running,
             },
             output: OutputMode::Logged,
-            environment: vec![("SEQUOR_FIRE_TIME", fire_time)],
+            environment: vec![
+                ("SEQUOR_FIRE_TIME", fire_time),
+                ("SEQUOR_CONTEXT", self.command_context.as_deref().unwrap_or(NO_CONTEXT).to_owned()),
+                ("SEQUOR_FENCING_TOKEN", String::new()),
+            ],
             input_files_by_env_var: Vec::new(),
             cancellation: Some(self.cancelled().boxed().shared()),
             stop_retries_signal: Some(&self.stop_retries_signal),

@@ -1,10 +1,9 @@
 //! `cron list` and `cron history`: the status of schedules and the outcomes of their runs.
 
-use std::collections::BTreeSet;
-
 use sequor_cli_common::{
-    exit_codes::{CliError, CliExitCode},
+    exit_codes::CliError,
     global_flags::OutputFormat,
+    reports::decode_errors,
     schedules::{
         pending_runs::{PendingRunJson, PendingRuns},
         run_outcome::RunOutcomeJson,
@@ -16,7 +15,7 @@ use sequor_cli_common::{
         table::{RowStyle, Table},
     },
 };
-use sequor_client::{Client, stored::DecodeError};
+use sequor_client::{Client, KvError};
 use sequor_jobs::{PauseReason, Schedule, ScheduleClient};
 use serde::Serialize;
 
@@ -129,17 +128,8 @@ pub(super) async fn list_schedules(args: &ListArgs, client: &Client) -> Result<(
         output.buffer().extend_from_slice(table.render_text(..0).as_bytes());
     }
     output.flush().await?;
-    fail_on_decode_errors(statuses.decode_errors.iter().chain(&waiting.decode_errors))
-}
-
-/// Fails with the keys whose schedules or runs are missing from the output, if there are any.
-fn fail_on_decode_errors<'a>(errors: impl Iterator<Item = &'a DecodeError>) -> Result<(), CliError> {
-    let messages: BTreeSet<_> = errors.map(ToString::to_string).collect();
-    if messages.is_empty() {
-        return Ok(());
-    }
-    Err(CliExitCode::Precondition
-        .with_message(format!("the output is incomplete: {}", Vec::from_iter(messages).join("; "))))
+    decode_errors::warn_incomplete(statuses.decode_errors.iter().chain(&waiting.decode_errors));
+    Ok(())
 }
 
 pub(super) async fn print_run_history(args: &HistoryArgs, client: &Client) -> Result<(), CliError> {
@@ -183,5 +173,6 @@ pub(super) async fn print_run_history(args: &HistoryArgs, client: &Client) -> Re
         output.buffer().extend_from_slice(table.render_text(3..4).as_bytes());
     }
     output.flush().await?;
-    fail_on_decode_errors(pending.decode_errors.iter())
+    // These keys belong to the schedule itself.
+    pending.decode_errors.first().map_or(Ok(()), |error| Err(KvError::from(error.clone()).into()))
 }

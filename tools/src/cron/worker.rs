@@ -5,7 +5,9 @@ use std::{
     cell::RefCell,
     collections::{BTreeMap, BTreeSet, HashMap},
     convert::Infallible,
+    fs,
     future::pending,
+    io,
     net::{SocketAddr, TcpListener},
     panic::resume_unwind,
     path::PathBuf,
@@ -45,11 +47,15 @@ const PRUNE_INTERVAL: Duration = Duration::from_secs(600);
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
-Each run executes on one machine only. The command gets its fire time in SEQUOR_FIRE_TIME, and the context of the \
-cluster.
+Each run executes on one machine only. The command gets its fire time in SEQUOR_FIRE_TIME. It does not get this \
+worker's context or fencing tokens: to let it use the cluster, pass --command-context.
 
-This machine runs only the commands and checks listed in the --allow file: one per line, quoted as in a shell. A \
-final * allows any arguments. A running worker picks up changes to the file.
+This machine runs only the commands and checks listed in the --allow file. Each line names a schedule and one \
+command, quoted as in a shell. A * at the end of the name matches all schedules with that prefix, and a final * allows \
+any arguments. A running worker picks up changes to the file.
+
+  report: /usr/local/bin/report --daily
+  billing/*: /usr/local/bin/bill *
 
 On SIGTERM, the worker claims no new runs and waits up to --drain-timeout for its commands. It then stops them, \
 and they count as interrupted.
@@ -61,13 +67,17 @@ Examples:
   sequor cron run --allow /etc/sequor/commands
   sequor cron run --allow-any")]
 pub(super) struct RunArgs {
-    /// File that lists the commands that may run on this machine.
+    /// File that lists the schedules and their commands that may run on this machine.
     #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath)]
     allow: Option<PathBuf>,
 
-    /// Run any scheduled command. Every client with a `cron` ACL rule can then run anything on this machine.
+    /// Run any scheduled command. Every client with a `manage cron` ACL rule can then run anything on this machine.
     #[arg(long, conflicts_with = "allow")]
     allow_any: bool,
+
+    /// Context file that the commands get in SEQUOR_CONTEXT. Without it, they have no access to the cluster.
+    #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath, value_parser = parse_command_context)]
+    command_context: Option<String>,
 
     /// Lease TTL: how long other workers wait if this machine or its connection fails. From 500ms to 1h.
     #[arg(long, value_name = "TIME", default_value = "30s", value_parser = parse_session_ttl)]
@@ -94,6 +104,12 @@ pub(super) struct RunArgs {
     keep: u32,
 }
 
+/// Returns the absolute path of an existing file, because a command may change its directory.
+fn parse_command_context(path: &str) -> io::Result<String> {
+    fs::metadata(path)?;
+    Ok(std::path::absolute(path)?.to_string_lossy().into_owned())
+}
+
 fn listen(address: SocketAddr) -> Result<TcpListener, CliError> {
     let listener = TcpListener::bind(address).and_then(|listener| {
         listener.set_nonblocking(true)?;
@@ -112,10 +128,9 @@ impl RunArgs {
         }
 
         Err(CliExitCode::Usage.with_message(
-            "specify which commands may run on this machine: `--allow FILE`, where the file has one command per \
-             line, such as \"/usr/local/bin/report *\"; or `--allow-any`, to let every client that may add \
-             schedules run \
-             anything here",
+            "specify which commands may run on this machine: `--allow FILE`, where the file has a schedule and its \
+             command on each line, such as \"report: /usr/local/bin/report *\"; or `--allow-any`, to let every \
+             client that may add schedules run anything here",
         ))
     }
 }
@@ -341,14 +356,14 @@ impl WorkerSession<'_> {
         for due in &open {
             let is_first = tried.insert(&due.schedule_name) && !running.contains(&due.schedule_name);
             if due.claimed_by.is_some() {
-                let may_retry =
-                    due.schedule.pause.is_none() && allowed.borrow().allows_schedule(&due.schedule);
+                let may_retry = due.schedule.pause.is_none()
+                    && allowed.borrow().allows_schedule(&due.schedule_name, &due.schedule);
                 match self.stop_retries_signal(due) {
                     Some(_) if may_retry => {}
                     Some(revoker) => revoker.notify_one(),
                     None => self.release_orphaned_claim(due).await?,
                 }
-            } else if !allowed.borrow().allows_schedule(&due.schedule) {
+            } else if !allowed.borrow().allows_schedule(&due.schedule_name, &due.schedule) {
                 self.worker.log_once(format!(
                     "{}: its command or check is not allowed on this machine",
                     due.schedule_name
@@ -398,6 +413,7 @@ impl WorkerSession<'_> {
         let job = ClaimedRun {
             scheduled_run: due,
             stop_retries_signal,
+            command_context: self.worker.args.command_context.clone(),
             schedule_client: self.worker.schedule_client.clone(),
             supervisor: self.supervisor.clone(),
         };

@@ -24,6 +24,7 @@ use sequor_cli_common::{
     connection,
     exit_codes::{CliError, CliExitCode},
     global_flags::{GlobalArgs, OutputFormat},
+    reports::decode_errors,
     terminal::{
         buffered_stdout::BufferedStdout,
         humanize::{format_count_with_noun, format_timestamp},
@@ -327,9 +328,12 @@ async fn print_job_history(
     client: &Client,
     output: &mut BufferedStdout,
 ) -> Result<(), CliError> {
-    let mut runs = list_runs(client, args.job.as_deref()).await?;
+    let listing = list_runs(client, args.job.as_deref()).await?;
+    decode_errors::warn_incomplete(&listing.decode_errors);
+    let mut runs = listing.items;
     if let Some(job) = &args.job
         && runs.is_empty()
+        && listing.decode_errors.is_empty()
     {
         return Err(
             CliExitCode::Precondition.with_message(format!("there is no run of the job {}", sanitize(job)))

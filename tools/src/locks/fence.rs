@@ -17,7 +17,7 @@ use sequor_client::{
 };
 use serde::Serialize;
 
-use crate::command_line::fence_scope_arg::{format_scope, parse_scope};
+use crate::command_line::fence_scope_arg::parse_scope;
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
@@ -93,7 +93,7 @@ async fn list_fences(client: &Client, format: OutputFormat) -> Result<(), CliErr
     let mut output = BufferedStdout::new();
     let mut table = Table::new(["scope", "fencing token", "lease", "state"]);
     for FenceStatus { scope, token, lease, is_held } in client.fences().list().await? {
-        let scope = format_scope(&scope);
+        let scope = scope.qualified_name();
         if format == OutputFormat::Json {
             output.push_json(&FenceJson { scope, fencing_token: token.0, lease: lease.0, held: is_held });
             continue;

@@ -22,13 +22,14 @@ use sequor_cli_common::{
     },
 };
 use sequor_client::{
-    CallError, Client, Lock, LockBuilder, LockError, LockQueueEntry, StaleLockHolder, protocol::FenceScope,
+    CallError, Client, Lock, LockBuilder, LockError, LockQueueEntry, StaleLockHolder,
+    protocol::{FenceScope, Rejection},
 };
 use serde::Serialize;
 use tokio::time::sleep;
 
 use crate::{
-    command_line::fence_scope_arg::{format_scope, parse_scope},
+    command_line::fence_scope_arg::parse_scope,
     platform::require_linux,
     supervisor::{self, CommandArgs, WaitArgs},
 };
@@ -49,7 +50,7 @@ SEQUOR_FENCING_TOKEN.
   --fence log              every key and every record
 
 The fence stays after the command exits: the scope rejects all writes until the lock is acquired again with the same \
---fence. `sequor fence remove` removes it.
+--fence. `sequor fence remove` removes it. A fence needs the ACL rule `fence SCOPE`, such as `fence keys:deploy/`.
 
 Exit code 3: another client holds the lock, or the lock was lost and the command was stopped. Use -E to choose \
 another code for the first case, since the command itself may also exit with 3.
@@ -392,8 +393,11 @@ async fn observe_holder(client: &Client, name: &str, format: OutputFormat) -> Re
 
 async fn show_lock(client: &Client, name: &str, format: OutputFormat) -> Result<(), CliError> {
     let entries = client.locks().entries(name).await?;
-    let superseded = client.locks().stale_holders(name).await?;
-    let fences = client.fences().list().await?;
+    // Without `read state`, a client sees only the holders and the waiters.
+    let (fences, superseded) = match client.fences().list().await {
+        Err(CallError::Rejected(Rejection::PermissionDenied { .. })) => Default::default(),
+        fences => (fences?, client.locks().stale_holders(name).await?),
+    };
     let mut output = BufferedStdout::new();
     let mut table = Table::new(["lease", "fencing token", "since revision", "owner", "scope"]);
     for entry in &entries {
@@ -407,7 +411,7 @@ async fn show_lock(client: &Client, name: &str, format: OutputFormat) -> Result<
             None => (RowStyle::Plain, "waiting".to_owned()),
         };
         let own = fences.iter().filter(|guard| guard.lease == entry.lease);
-        let own: Vec<_> = own.map(|guard| sanitize(&format_scope(&guard.scope))).collect();
+        let own: Vec<_> = own.map(|guard| sanitize(&guard.scope.qualified_name())).collect();
         let owner = sanitize(&String::from_utf8_lossy(&entry.value));
         let lease = entry.lease.to_string();
         let since = entry.enqueued_revision.to_string();
@@ -415,7 +419,7 @@ async fn show_lock(client: &Client, name: &str, format: OutputFormat) -> Result<
     }
 
     for StaleLockHolder { entry, scope, at_ms, .. } in &superseded {
-        let scope = format_scope(scope);
+        let scope = scope.qualified_name();
         if format == OutputFormat::Json {
             output.push_json(&LockEntryJson {
                 rejected: Some(RejectedWriteJson { scope, at_ms: *at_ms }),

@@ -25,13 +25,18 @@ mod topic_report;
 pub(crate) mod transaction;
 pub(crate) mod trim;
 
-use sequor_client::{Client, KvError};
+use sequor_cli_common::reports::decode_errors;
+use sequor_client::{Client, stored::DecodeError};
 
-/// Fails if a consumer group cannot be decoded, because the brokers do not know which records such a group needs.
-/// Ignores a rejection: a deletion does not need the right to list groups.
-async fn require_decodable_groups(client: &Client) -> Result<(), KvError> {
-    match client.groups().lags().await {
-        Err(error) if error.rejection().is_none() => Err(error),
-        _ => Ok(()),
+/// Warns of the consumer groups that cannot be decoded, because the brokers do not know which records they need.
+fn warn_of_unprotected_groups(errors: &[DecodeError]) {
+    decode_errors::warn("a consumer group may have needed what was deleted", errors);
+}
+
+/// Like [`warn_of_unprotected_groups`], after a deletion. Ignores a failure: a deletion does not need the right to list
+/// groups.
+async fn find_and_warn_of_unprotected_groups(client: &Client) {
+    if let Ok(lags) = client.groups().lags().await {
+        warn_of_unprotected_groups(&lags.decode_errors);
     }
 }

@@ -385,8 +385,8 @@ pub(crate) fn map_delete_error(error: CallError) -> CliError {
 
 async fn retire(client: &Client, name: &str, delete: bool) -> Result<(), CliError> {
     if delete {
-        super::require_decodable_groups(client).await?;
         if client.producers().delete(name).await.map_err(map_delete_error)? {
+            super::find_and_warn_of_unprotected_groups(client).await;
             return buffered_stdout::print_best_effort(&format!(
                 "{} is deleted: the name is free\n",
                 sanitize(name)

@@ -189,9 +189,10 @@ pub(crate) async fn run(args: TopicArgs, global: &GlobalArgs) -> Result<(), CliE
                     return Err(CliExitCode::Usage.with_message(format!(
 "the topic {name} was not deleted: that would remove its {records}. Pass --yes to confirm")));
                 }
-                super::require_decodable_groups(&client).await?;
                 // Succeed even if the topic no longer exists: another client may have deleted it first.
-                Ok(client.topics().delete(&name).await.map(drop)?)
+                client.topics().delete(&name).await?;
+                super::find_and_warn_of_unprotected_groups(&client).await;
+                Ok(())
             }
         }
     };

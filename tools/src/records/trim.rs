@@ -89,7 +89,9 @@ impl UnprocessedArgs {
         &self,
         trimmed: Result<TrimResult, ConsumerError>,
     ) -> Result<Offset, CliError> {
-        let TrimResult { first, unprocessed, .. } = trimmed.map_err(trim_error_with_hint)?;
+        let TrimResult { first, unprocessed, undecodable_groups, .. } =
+            trimmed.map_err(trim_error_with_hint)?;
+        super::warn_of_unprotected_groups(&undecodable_groups);
         if self.keep_unread {
             unprocessed.iter().for_each(|kept| print_wait_notice(&describe_retained_records(kept)));
         }

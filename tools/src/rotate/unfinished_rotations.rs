@@ -44,7 +44,7 @@ impl UnfinishedRotations {
     ) -> Result<Self, CliError> {
         let machine = |id: &str| id.rsplit_once('/').map(|(machine, _)| machine.to_owned());
         let mut backlog = Self::default();
-        for run in list_runs(client, Some(job)).await? {
+        for run in list_runs(client, Some(job)).await?.try_into_items()? {
             if run.id == id || machine(&run.id) != machine(id) {
                 continue;
             }

@@ -204,7 +204,7 @@ pub(super) fn health_headline(overview: &ClusterOverview) -> (RowStyle, String) 
 }
 
 fn list_footer_note<T>(list: &TruncatedRowList<T>, noun: &str) -> Option<String> {
-    match &list.error {
+    match list.error.as_ref().or(list.undecodable.as_ref()) {
         Some(error) => Some(format!("{noun}: {error}")),
         None if list.rows.is_empty() => Some(format!("no {noun}")),
         None => (list.more > 0).then(|| format!("and {} more {noun}", format_thousands(list.more as u64))),

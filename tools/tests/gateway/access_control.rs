@@ -26,7 +26,7 @@ const REQUESTS: [(&str, &str, &str, &str, &str); 10] = [
     ("GET", "log", "", "read log", "read topic:a/*"),
     ("GET", "log?offset=now&live=sse", "", "read log", "append log"),
     ("POST", "log", "1", "append log", "append topic:a/*"),
-    ("POST", "log", "numbered", "append producer:p*", "append log"),
+    ("POST", "log", "numbered", "append producer:p*, append log", "append log"),
     ("POST", "log/a/b", "1", "append topic:a/b", "append log, append topic:a"),
     ("POST", "log/a/b", "numbered", "append producer:p*, append topic:a/*", "append producer:p*"),
     ("GET", "log/a/b", "", "read topic:a/b", "read topic:a, append topic:a/b"),
@@ -101,7 +101,8 @@ async fn each_request_requires_its_own_acl_rule() {
         let rejection = if body == "numbered" { 424 } else { 403 };
         let (status, error_text) = send(shop, case, number).await;
         assert_eq!(status, rejection, "{case:?} without a rule: {error_text}");
-        assert!(error_text.contains("sequor access grant shop '"), "{error_text}");
+        let advice = ["sequor access grant shop '", "shop has no ACL rules"];
+        assert!(advice.iter().any(|advice| error_text.contains(advice)), "{error_text}");
         admin.acls().grant("shop", &rules(insufficient)).await.unwrap();
         let (status, error_text) = send(shop, case, number).await;
         assert_eq!(status, rejection, "{case:?} with `{insufficient}`: {error_text}");

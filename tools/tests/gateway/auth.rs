@@ -131,7 +131,7 @@ async fn gateway_reports_its_own_missing_acl_rule() {
     let url = format!("{}/v1/log", gateway.url);
     let rejected = http.send(post(&url), "1").await;
     assert_eq!(rejected.status, 424, "{rejected:?}");
-    assert!(rejected.body.contains("sequor access grant gateway 'append log'"), "{rejected:?}");
+    assert!(rejected.body.contains("gateway has no ACL rules"), "{rejected:?}");
 
     let client = Client::connect(&cluster.client_config()).await.unwrap();
     client.acls().grant("gateway", &["append log".parse().unwrap()]).await.unwrap();

@@ -482,6 +482,7 @@ async fn acls_apply_to_every_key_including_keys_attached_to_a_lease() {
         ("kv/txn", json!({ "compare": [read()] })),
         ("kv/txn", json!({ "failure": [{ "request_delete_range": read() }] })),
         ("lease/revoke", lease.clone()),
+        ("lease/timetolive", lease.clone()),
         ("lease/timetolive", json!({ "ID": lease["ID"], "keys": true })),
         ("kv/compaction", json!({ "revision": 2 })),
     ] {
@@ -489,7 +490,7 @@ async fn acls_apply_to_every_key_including_keys_attached_to_a_lease() {
     }
     let rejected = ops.watch(read()).await.next().await;
     assert!(rejected["cancel_reason"].as_str().unwrap().contains("code = PermissionDenied"), "{rejected}");
-    assert_eq!(ops.call("lease/timetolive", lease.clone()).await.unwrap()["grantedTTL"], "600");
+    assert_eq!(shop.call("lease/timetolive", lease.clone()).await.unwrap()["grantedTTL"], "600");
     admin.acls().grant("ops", &[AclRule::Compact]).await.unwrap();
     ops.call("kv/compaction", json!({ "revision": 2 })).await.unwrap();
     shop.call("lease/revoke", lease.clone()).await.unwrap();

@@ -39,26 +39,30 @@ pub(crate) struct Gateway {
 }
 
 impl Gateway {
-    /// Starts a gateway and waits until it is ready.
+    /// Starts a gateway that also serves etcd's API, and waits until it is ready.
     pub(crate) fn start(cluster: &Cluster) -> Self {
         Self::start_with_args(cluster, &[])
     }
 
     pub(crate) fn start_with_args(cluster: &Cluster, args: &[&str]) -> Self {
+        Self::start_with_exact_args(cluster, &[args, &["--etcd"]].concat())
+    }
+
+    pub(crate) fn start_with_exact_args(cluster: &Cluster, args: &[&str]) -> Self {
         Self::run(crate::cluster::subcommand("gateway"), cluster, ANY_PORT, args)
     }
 
     /// Starts a gateway that listens on `address`.
     pub(crate) fn start_at(cluster: &Cluster, address: SocketAddr) -> Self {
-        Self::run(crate::cluster::subcommand("gateway"), cluster, address, &[])
+        Self::run(crate::cluster::subcommand("gateway"), cluster, address, &["--etcd"])
     }
 
     /// Starts a gateway with the given limit of open files.
-    pub(crate) fn start_with_file_limit(cluster: &Cluster, files: usize) -> Self {
+    pub(crate) fn start_with_file_limit(cluster: &Cluster, files: usize, args: &[&str]) -> Self {
         let mut shell = Command::new("sh");
         let line = format!("ulimit -n {files} && exec \"$0\" \"$@\"");
-        shell.args(["-c", &line, env!("CARGO_BIN_EXE_sequor"), "gateway"]);
-        Self::run(shell, cluster, ANY_PORT, &[])
+        shell.args(["-c", &line, env!("CARGO_BIN_EXE_sequor"), "gateway", "--etcd"]);
+        Self::run(shell, cluster, ANY_PORT, args)
     }
 
     fn run(mut program: Command, cluster: &Cluster, address: SocketAddr, args: &[&str]) -> Self {
@@ -77,8 +81,8 @@ impl Gateway {
             if let Some((_, address)) = line.split_once("Kafka clients connect to ") {
                 kafka_address = Some(address.to_owned());
             }
-            let url = line.split("topics are at ").nth(1)?.strip_suffix("/v1/log/TOPIC")?.to_owned();
-            Some(url)
+            let url = line.rsplit(' ').next()?;
+            url.strip_suffix("/v1/log/TOPIC").or(url.strip_suffix("/readyz")).map(str::to_owned)
         });
         let url = ready.expect("the gateway prints its URL");
         let (sender, log_lines) = mpsc::channel();

@@ -101,7 +101,7 @@ async fn raw_exchange(address: &str, request: &str) -> String {
 async fn flooded_gateway_rejects_connections_while_others_keep_serving() {
     require_open_files(CONNECTIONS);
     let cluster = Cluster::start(3).await.unwrap();
-    let flooded = Gateway::start_with_file_limit(&cluster, FILES);
+    let flooded = Gateway::start_with_file_limit(&cluster, FILES, &[]);
     let other = Gateway::start(&cluster);
     let http = Http::new();
     let url = format!("{}/v1/log/a", other.url);

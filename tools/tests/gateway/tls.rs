@@ -12,7 +12,10 @@ use tokio::{
 };
 use tokio_rustls::{TlsConnector, client::TlsStream};
 
-use crate::gateway::{access_control::rules, gateway_harness::Gateway, kafka::test_client::*};
+use crate::{
+    cluster::{CHECK, wait_for},
+    gateway::{access_control::rules, gateway_harness::Gateway, kafka::test_client::*},
+};
 
 struct Ca(CertifiedIssuer<'static, KeyPair>);
 
@@ -126,4 +129,50 @@ async fn a_renewed_certificate_is_used_once_its_key_is_there_too() {
     fs::write(dir.path().join("tls-key"), key.serialize_pem()).unwrap();
     assert!(new.connect(&gateway.url, None).await.is_ok());
     assert!(old.connect(&gateway.url, None).await.is_err());
+}
+
+#[test]
+async fn check_and_the_metrics_report_the_certificates_of_a_gateway_and_its_clients() {
+    let cluster = Cluster::start(1).await.unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    let ca = Ca::new();
+    let gateway = start_gateway(&cluster, dir.path(), &ca);
+    let wait_for_report = async |days: &'static str, is_wanted: fn(&str) -> bool| {
+        let mut check = crate::cluster::sequor();
+        check.env("SEQUOR_CONTEXT", cluster.dir().context_path()).args(CHECK).args(["--expiry-days", days]);
+        let poll = move || String::from_utf8(check.output().unwrap().stdout).ok().filter(|it| is_wanted(it));
+        tokio::task::spawn_blocking(move || wait_for("the report", poll)).await.unwrap()
+    };
+
+    // The certificates of these tests expire in the year 4096.
+    let mut socket = ca.connect(&gateway.url, Some((&ca, "shop"))).await.unwrap();
+    let report = wait_for_report("1000000", |report| report.contains("the client shop of the gateway")).await;
+    for subject in ["the server certificate", "the client CA"] {
+        assert!(
+            report.contains(&format!("WARNING {subject} of the gateway {} expires in", gateway.url)),
+            "{report}"
+        );
+    }
+
+    socket.write_all(b"GET /metrics HTTP/1.1\r\nhost: gateway\r\nconnection: close\r\n\r\n").await.unwrap();
+    let mut metrics = String::new();
+    socket.read_to_string(&mut metrics).await.unwrap();
+    for label in ["gateway", "gateway_ca_clients", "gateway_clients"] {
+        let series =
+            format!("sequor_certificate_expiry_timestamp_seconds{{certificate=\"{label}\"}} 67090118400");
+        assert!(metrics.contains(&series), "{metrics}");
+    }
+
+    let install = |year| {
+        let mut params = CertificateParams::default();
+        params.not_after = rcgen::date_time_ymd(year, 1, 1);
+        let key = KeyPair::generate().unwrap();
+        fs::write(dir.path().join("tls-cert"), params.signed_by(&key, &ca.0).unwrap().pem()).unwrap();
+        fs::write(dir.path().join("tls-key"), key.serialize_pem()).unwrap();
+    };
+    install(2020);
+    wait_for_report("30", |report| report.starts_with("CRITICAL: the server certificate of the gateway"))
+        .await;
+    install(2200);
+    wait_for_report("30", |report| !report.contains("certificate")).await;
 }

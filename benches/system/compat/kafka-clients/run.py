@@ -170,7 +170,7 @@ class Cluster(Sequor):
         """Gives a client its ACL rules and its topic."""
         rules = [f"append topic:{name}", f"read topic:{name}"]
         rules += [] if name in NOT_IDEMPOTENT else [f"append producer:kafka/{name}/*"]
-        rules += [] if name in WITHOUT_GROUPS else [f"topic-group kafka/{name}"]
+        rules += [] if name in WITHOUT_GROUPS else [f"group kafka/{name}"]
         self.grant(name, *rules)
         self.create_topic(name, PARTITIONS)
 

@@ -29,7 +29,7 @@ class Program:
         self.relay = relay
         cluster.grant(USER, f"append producer:kafka/{USER}/*", *self.rules)
         cluster.grant(OPERATOR, "read topic:*", "append topic:*", f"append producer:kafka/{OPERATOR}/*",
-                      "topic-group kafka/*", "transaction kafka/test-*")
+                      "group kafka/*", "transaction kafka/test-*")
         for topic in "input", "output":
             cluster.create_topic(topic, PARTITIONS)
         self.operator = cluster.operator_settings() | {"log_level": 0, "reconnect.backoff.max.ms": 1000}

@@ -27,7 +27,7 @@ DESCRIBE_GROUPS = 15
 class Streams(Pipeline):
     """two instances with exactly_once_v2 repartition numbers, and sum them in a state store"""
 
-    rules = ["read topic:input", "append topic:output", "topic-group kafka/totals", "transaction kafka/totals-*",
+    rules = ["read topic:input", "append topic:output", "group kafka/totals", "transaction kafka/totals-*",
              "read topic:totals-*", "append topic:totals-*", "manage topic:totals-*"]
     kinds = ["Produce", "TxnOffsetCommit", "commit"]
     workers = ["first", "second"]
@@ -73,7 +73,7 @@ class Streams(Pipeline):
 class Connect(Pipeline):
     """two distributed workers run an exactly-once source that follows a file"""
 
-    rules = ["append topic:output", "topic-group kafka/connect", "transaction kafka/connect-*",
+    rules = ["append topic:output", "group kafka/connect", "transaction kafka/connect-*",
              "read topic:connect-*", "append topic:connect-*", "manage topic:connect-*"]
     kinds = ["Produce", "commit"]
 
@@ -112,7 +112,7 @@ class Flink(Pipeline):
     """an exactly-once sink on two task managers recovers from checkpoints, with a new transactional id for each"""
 
     naming = "INCREMENTING"
-    rules = ["read topic:input", "append topic:output", "topic-group kafka/copy", "transaction kafka/copy-*"]
+    rules = ["read topic:input", "append topic:output", "group kafka/copy", "transaction kafka/copy-*"]
     kinds = ["Produce", "commit"]
     workers = ["first", "second"]
     # Flink's start scripts derive these from the size of the process.

@@ -167,8 +167,8 @@ def run_client(cluster, relay, name, options):
     start = time.monotonic()
     if not options.kafka:
         cluster.grant(OPERATOR, "append topic:*", "read topic:*", f"append producer:kafka/{OPERATOR}/*",
-                      "topic-group kafka/*")
-        cluster.grant(name, f"read topic:{name}", f"append topic:{name}-results", f"topic-group kafka/{name}",
+                      "group kafka/*")
+        cluster.grant(name, f"read topic:{name}", f"append topic:{name}-results", f"group kafka/{name}",
                       f"transaction kafka/{name}-*", f"append producer:kafka/{name}/*")
     topics = Topics(cluster, name)
     environment = {"NAME": name, "PASSWORD": cluster.passwords[name], "KAFKA_BROKERS": cluster.bootstrap,

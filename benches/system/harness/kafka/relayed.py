@@ -77,7 +77,7 @@ class Sequor(Servers, Cluster):
         """Returns the options of a gateway that has only the ACL rules which docs/kafka.md lists."""
         self.sequor("certs", "add-client", "cluster", "gateway")
         tokens = self.append("tokens.txt", map(" ".join, self.passwords.items()))
-        self.grant("gateway", "gateway *", "read state", "topic-group kafka/*", "append producer:kafka/*",
+        self.grant("gateway", "gateway *", "read state", "manage group kafka/*", "append producer:kafka/*",
                    "transaction kafka/*", *(f"impersonate {user}" for user in self.passwords))
         self.grant(OPERATOR, "manage topic:*")
         return ["--context", "cluster/gateway.toml", "--bearer-tokens", tokens]

@@ -351,7 +351,8 @@ impl CompletedRequest {
 
     /// Returns whether this response is the rejection for fencing tokens that do not match the fences.
     fn matches_fencing_rejection(&self, state: &StateMachine, effects: &[EntryEffect]) -> bool {
-        let rejection = state.check_fencing_tokens(effects, &self.fencing_tokens).err();
+        let rejection =
+            state.check_fencing_tokens(&Principal::administrator(), effects, &self.fencing_tokens).err();
         rejection.is_some_and(|rejection| Response::Rejected(rejection) == self.response)
     }
 

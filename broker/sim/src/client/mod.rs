@@ -584,7 +584,7 @@ impl SimClient {
             let call = if self.is_anonymous {
                 self.core.call(self.local_time(now), RevokeRequest { session: id }, deadline)
             } else {
-                let retire = RetireRequest { producer: id, epoch, delete: false };
+                let retire = RetireRequest { producer: id, epoch, delete: false, if_next: None };
                 self.core.call(self.local_time(now), retire, deadline)
             };
             self.retiring_producers.insert(call, self.name.clone());

@@ -1,12 +1,12 @@
 //! The driver's interface for writing checkpoints and deleting the log before them (`log_pins.rs`).
 
-use sequor_protocol::{RetentionStatus, SegmentResourceKind, SpacePressure, TopicErasure};
+use sequor_protocol::{ResourceUsage, RetentionStatus, SegmentResourceKind, SpacePressure, TopicErasure};
 use sequor_wal::{Checkpoint, DeleteSegmentsTask, Index};
 
 use super::{erasure, indexed_state_machine::AppliedView, retention::is_reclaim_urgent};
 use crate::core::{
-    BrokerCore, CoreStartupState, HaltReason, StatePins, TransferId, replica::volume::VolumeSample,
-    time::MonotonicTime,
+    BrokerCore, CoreStartupState, HaltReason, StatePins, TransferId, leader::CheckpointSize,
+    replica::volume::VolumeSample, time::MonotonicTime,
 };
 
 /// The holds of transfers keep nothing while the disk has less free space than this many segments.
@@ -79,10 +79,16 @@ impl BrokerCore {
         is_reclaim_urgent(self.applied_view())
     }
 
-    /// Returns an estimate of the bytes that the entries since startup have added to the size of a checkpoint.
+    /// Returns a counter of bytes. Its change over some entries estimates what they add to the size of a checkpoint.
     #[must_use]
     pub fn checkpoint_growth_bytes(&self) -> u64 {
         self.state.checkpoint_growth_bytes()
+    }
+
+    /// Records the size and the limit of the newest checkpoint, and an upper estimate of the bytes that the later
+    /// entries add to it. Without these calls, principals have no share of that limit.
+    pub fn set_checkpoint_size(&mut self, usage: ResourceUsage, growth_bytes: u64) {
+        self.checkpoint_size = Some(CheckpointSize { usage, growth_bytes });
     }
 
     /// Sets the resource that further checkpoints would lack if the state grew. While there is one, this broker behaves

@@ -103,7 +103,7 @@ impl AppliedState {
     }
 
     pub(super) fn checkpoint_growth_bytes(&self) -> u64 {
-        self.checkpoint_growth_bytes
+        self.checkpoint_growth_bytes + self.machine.producers().checkpoint_bytes()
     }
 
     pub(in crate::core) fn times(&self) -> &TimeIndex {
@@ -257,7 +257,7 @@ impl AppliedState {
                     relocated_bytes += effect.encoded_bytes();
                     self.indexes.changes.record_relocation(index, &copy.op, effect.encoded_bytes());
                 }
-                EntryEffect::OpenProducer(_) | EntryEffect::OpenSession(_) | EntryEffect::Annotate(_) => {
+                EntryEffect::OpenSession(_) | EntryEffect::ChangeStaged(_) => {
                     growth_bytes += effect.encoded_bytes() + ITEM_BYTES;
                 }
                 _ => {}

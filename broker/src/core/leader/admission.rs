@@ -26,7 +26,8 @@ use sequor_wal::{Index, Term};
 
 use super::{
     LeaderContext,
-    evaluation::{AdmissionResult, add_to_draft, evaluate},
+    evaluation::{AdmissionResult, add_to_draft, check_fences, check_limits, evaluate},
+    failed_transactions::FailedTransactionSweep,
     leader_initiated_operations::InternalProposer,
     membership::{check_feature_level, check_membership_change},
     next_entry_builder::EntryDraft,
@@ -34,6 +35,7 @@ use super::{
     proposer::Proposer,
     request_queue::{DecodedRequest, QueuedRequest},
     retry_after_panic::PanicBackoffs,
+    space_shares::SpaceShares,
 };
 use crate::core::{
     HaltReason, StreamId, applied_state::indexed_state_machine::AppliedState, reads::DiskReadWaiter,
@@ -47,6 +49,8 @@ pub(in crate::core) struct Leader {
     /// Whether a request was rejected because too many bulk deletions are pending. The leader then proposes no-op
     /// entries until they have finished.
     must_finish_bulk_deletions: bool,
+    failed_transactions: FailedTransactionSweep,
+    space_shares: SpaceShares,
 }
 
 impl Leader {
@@ -55,6 +59,8 @@ impl Leader {
             proposer: Proposer::new(term),
             panic_backoffs: PanicBackoffs::default(),
             must_finish_bulk_deletions: false,
+            failed_transactions: FailedTransactionSweep::default(),
+            space_shares: SpaceShares::default(),
         }
     }
 
@@ -117,6 +123,7 @@ impl Leader {
             proposer: &mut self.proposer,
             panic_backoffs: &mut self.panic_backoffs,
             must_finish_bulk_deletions: &mut self.must_finish_bulk_deletions,
+            failed_transactions: &mut self.failed_transactions,
         }
     }
 
@@ -265,8 +272,14 @@ impl Leader {
 
         let pending = self.proposer.run_with_rollback_on_panic(context, draft, |context, draft| {
             let principal = context.clients.principal(caller.client);
-            let pending =
-                add_to_draft(context, &self.panic_backoffs, draft, principal, fencing_tokens, evaluation);
+            let state = &draft.state_machine;
+            let effects = evaluation.effects();
+            let checked = state
+                .check_managed_changes(principal, effects)
+                .and_then(|()| state.check_stored_values(principal, effects))
+                .and_then(|()| check_fences(state, &self.panic_backoffs, principal, fencing_tokens, effects))
+                .and_then(|()| check_limits(context, &mut self.space_shares, state, principal, &evaluation));
+            let pending = add_to_draft(context, draft, principal, evaluation, checked);
             context.injected_panics.panic_if_scheduled(type_name);
             pending
         })?;

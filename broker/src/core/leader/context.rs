@@ -2,7 +2,7 @@
 
 use sequor_protocol::{BrokerCounters, Member, limits::ENTRY_BYTES_MAX};
 
-use super::{pending_responses::PendingResponses, request_queue::RequestQueue};
+use super::{CheckpointSize, pending_responses::PendingResponses, request_queue::RequestQueue};
 use crate::core::{
     CoreSettings, HaltReason, OperationStartCallback,
     applied_state::{
@@ -32,6 +32,7 @@ pub(in crate::core) struct LeaderContext<'a> {
     pub state_comparison: &'a StateComparison,
     pub clients: &'a ClientRegistry,
     pub log_pins: &'a LogPins,
+    pub checkpoint_size: Option<&'a CheckpointSize>,
     pub outgoing_snapshots: &'a OutgoingSnapshots,
     pub pending_addresses: &'a [Member],
     pub work_budget: &'a WorkBudget,

@@ -7,12 +7,13 @@ use sequor_protocol::{ProducerId, ProtocolFeature, Rejection, Response, Token};
 use sequor_state::{
     cluster::authorization::Principal,
     ops::{self, EntryEffect, EvaluationResult, Operation},
+    state_machine::StateMachine,
 };
 use sequor_wal::{PrefetchTask, ReadError};
 
 use super::{
     LeaderContext, next_entry_builder::EntryDraft, pending_responses::PendingResponse,
-    request_queue::QueuedRequest, retry_after_panic::PanicBackoffs,
+    request_queue::QueuedRequest, retry_after_panic::PanicBackoffs, space_shares::SpaceShares,
 };
 use crate::core::{reads::ReadRequest, work_budget::WORK_PER_WRITE};
 
@@ -73,41 +74,58 @@ pub(super) fn evaluate(
     }
 }
 
-/// Adds an evaluation's effects and audit record to the draft, unless a fence or a quota rejects them.
-pub(super) fn add_to_draft(
-    context: &LeaderContext<'_>,
+/// Checks that the fences and their leases allow these effects.
+pub(super) fn check_fences(
+    state: &StateMachine,
     backoffs: &PanicBackoffs,
-    draft: &mut EntryDraft,
     principal: &Principal,
     tokens: &[Token],
-    evaluation: EvaluationResult,
-) -> PendingResponse {
-    let state = &draft.state_machine;
-    let effects = match &evaluation {
-        EvaluationResult::Write(effect) => std::slice::from_ref(effect),
-        EvaluationResult::Commit(effects, _) => effects,
-        _ => &[],
-    };
-    let allowed = match &evaluation {
-        EvaluationResult::Write(EntryEffect::OpenSession(_)) => state.check_lease_quota(principal),
-        EvaluationResult::Write(_) => state.check_fencing_tokens(effects, tokens),
-        EvaluationResult::Commit(..) => state
-            .check_fencing_tokens(effects, tokens)
-            .and_then(|()| state.check_key_quota(principal, effects)),
-        _ => Ok(()),
-    };
-    let allowed = allowed.and_then(|()| {
-        if backoffs.is_empty() {
-            return Ok(());
-        }
-        state.check_leases_not_expired(effects, |lease| backoffs.has_lease_expiry_panicked(lease, state))
-    });
+    effects: &[EntryEffect],
+) -> Result<(), Rejection> {
+    state.check_fencing_tokens(principal, effects, tokens)?;
+    if backoffs.is_empty() {
+        return Ok(());
+    }
+    state.check_leases_not_expired(effects, |lease| backoffs.has_lease_expiry_panicked(lease, state))
+}
 
-    let changes = state.auditable_changes(principal, effects);
+/// Checks that an evaluation's effects keep a principal within its quotas, and within the limits that it shares.
+pub(super) fn check_limits(
+    context: &LeaderContext<'_>,
+    space_shares: &mut SpaceShares,
+    state: &StateMachine,
+    principal: &Principal,
+    evaluation: &EvaluationResult,
+) -> Result<(), Rejection> {
+    let growth = state.resource_growth(evaluation.effects());
+    state.check_quotas(principal, evaluation.effects(), &growth)?;
+    state.check_shared_tables(principal, &growth)?;
+    space_shares.check(context, state, principal, evaluation, &growth)
+}
+
+/// Adds an evaluation's effects and audit record to the draft, unless `checked` has a rejection for them.
+pub(super) fn add_to_draft(
+    context: &LeaderContext<'_>,
+    draft: &mut EntryDraft,
+    principal: &Principal,
+    evaluation: EvaluationResult,
+    checked: Result<(), Rejection>,
+) -> PendingResponse {
+    let effects = evaluation.effects();
     context
         .work_budget
         .charge(effects.iter().map(EntryEffect::key_write_count).sum::<usize>() * WORK_PER_WRITE);
-    let pending = match allowed.map_or_else(EvaluationResult::Reject, |()| evaluation) {
+    if let Err(rejection) = checked {
+        return PendingResponse::NoWrite(Response::Rejected(rejection));
+    }
+
+    let changes = draft.state_machine.auditable_changes(principal, effects);
+    if !effects.is_empty()
+        && let Some(effect) = draft.state_machine.build_set_principal_effect(principal)
+    {
+        draft.add_effect(effect);
+    }
+    let pending = match evaluation {
         EvaluationResult::Write(effect) => PendingResponse::Write(draft.add_effect(effect)),
         EvaluationResult::Commit(effects, response) => {
             for mut effect in effects {

@@ -13,6 +13,7 @@ use sequor_state::{
 
 use super::{
     LeaderContext,
+    failed_transactions::FailedTransactionSweep,
     membership::{address_changes, should_finish_membership_change},
     next_entry_builder::EntryDraft,
     proposer::Proposer,
@@ -33,6 +34,7 @@ pub(super) struct InternalProposer<'a> {
     pub proposer: &'a mut Proposer,
     pub panic_backoffs: &'a mut PanicBackoffs,
     pub must_finish_bulk_deletions: &'a mut bool,
+    pub failed_transactions: &'a mut FailedTransactionSweep,
 }
 
 impl InternalProposer<'_> {
@@ -91,7 +93,7 @@ impl InternalProposer<'_> {
         }
     }
 
-    /// Fails the staged transactions whose timeout has elapsed.
+    /// Fails the staged transactions whose timeout has elapsed, or else removes obsolete failed ones.
     fn propose_transaction_expiries(&mut self, context: &mut LeaderContext<'_>) {
         let Some(machine) = self.proposer.speculative_machine() else { return };
         let mut expiries = Vec::new();
@@ -106,6 +108,9 @@ impl InternalProposer<'_> {
             if run_count >= EXPIRED_RUNS_PER_ENTRY {
                 break;
             }
+        }
+        if expiries.is_empty() {
+            expiries = self.failed_transactions.due_aborts(context.now, machine, now_ms);
         }
         if !expiries.is_empty() && context.replica.can_write_reclaim_entries() {
             self.propose_internal_entry(context, InternalOperation::TransactionExpiry, &expiries);

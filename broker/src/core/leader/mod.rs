@@ -7,6 +7,7 @@ mod admission;
 mod commit_window;
 mod context;
 mod evaluation;
+mod failed_transactions;
 mod fair_queue;
 mod leader_initiated_operations;
 mod membership;
@@ -15,6 +16,7 @@ pub(super) mod pending_responses;
 mod proposer;
 pub(super) mod request_queue;
 mod retry_after_panic;
+mod space_shares;
 mod tracked_deadlines;
 
-pub(super) use self::{admission::Leader, context::LeaderContext};
+pub(super) use self::{admission::Leader, context::LeaderContext, space_shares::CheckpointSize};

@@ -4,7 +4,10 @@ use std::collections::{BTreeMap, VecDeque};
 
 use sequor_injected_bugs::inject_bug;
 use sequor_protocol::{ProducerId, ReadConsistency, Rejection, Request, Token};
-use sequor_state::{ops::Operation, state_machine::StateMachine};
+use sequor_state::{
+    ops::{Operation, SetPrincipal},
+    state_machine::StateMachine,
+};
 
 use super::fair_queue::FairQueue;
 use crate::core::{
@@ -236,6 +239,7 @@ impl RequestQueue {
             DecodedRequest::Write(operation) => {
                 operation.encoded_bytes_max()
                     + operation.audit_bytes_max()
+                    + SetPrincipal::BYTES_MAX
                     + state.placement_bytes_max(operation)
             }
             DecodedRequest::Read(_) => 0,

@@ -242,16 +242,17 @@ impl Replica {
         evaluation: &EvaluationResult,
     ) -> Option<Rejection> {
         // A sequence gap counts as a write: the missing sequence numbers may belong to a write that was just rejected.
-        let would_write = matches!(
-            evaluation,
-            EvaluationResult::Write(_)
-                | EvaluationResult::Commit(..)
-                | EvaluationResult::Reject(Rejection::SequenceGap { .. })
-        );
+        let would_write = match evaluation {
+            EvaluationResult::Write(_) | EvaluationResult::Commit(..) => true,
+            EvaluationResult::Reject(Rejection::SequenceGap { .. }) => {
+                !matches!(operation, Operation::Retire(_))
+            }
+            _ => false,
+        };
 
         let is_essential = matches!(
             operation,
-            Operation::KeepAlive(_) | Operation::Revoke(_) | Operation::Retire(_)
+            Operation::KeepAlive(_) | Operation::Revoke(_) | Operation::Retire(_) | Operation::ReleasePage(_)
         ) || matches!(evaluation, EvaluationResult::Commit(effects, _) if effects.iter().all(is_delete_only));
 
         let frees_space = matches!(
@@ -334,7 +335,7 @@ fn carries_log_shortage(message: &Message) -> bool {
 
 /// Returns whether a write has records, or users' keys that are large or new and without a lease, or
 /// may follow a rejected one.
-fn adds_retained_data(evaluation: &EvaluationResult) -> bool {
+pub(in crate::core) fn adds_retained_data(evaluation: &EvaluationResult) -> bool {
     let user_bytes = |write: &KeyWrite| match write {
         KeyWrite::Put { key, .. } if key.starts_with(b"\0") => 0,
         KeyWrite::Put { version: 1, lease: None, .. } => SMALL_VALUES_BYTES_MAX + 1,

@@ -44,6 +44,7 @@ use std::{
 
 use bytes::Bytes;
 use cpu_starvation::CpuStarvation;
+pub(super) use disk_full::adds_retained_data;
 pub use disk_full::to_protocol_resource;
 use election_guard::ElectionGuard;
 use election_timeout::ElectionTimeout;

@@ -16,7 +16,7 @@
 
 use std::cell::Cell;
 
-use sequor_protocol::{SpacePressure, SpaceStatus};
+use sequor_protocol::{LimitedResourceKind, ResourceUsage, SpacePressure, SpaceStatus};
 use sequor_wal::Log;
 
 use crate::core::time::MonotonicTime;
@@ -79,6 +79,12 @@ pub(in crate::core) struct VolumeSample {
 impl Volume {
     pub(in crate::core) fn status(&self) -> Option<SpaceStatus> {
         self.status
+    }
+
+    /// Returns the size of the live data, and the size at which the volume is full.
+    pub(in crate::core) fn usage(&self) -> Option<ResourceUsage> {
+        let SpaceStatus { live_bytes: count, live_bytes_max: limit, .. } = self.status?;
+        Some(ResourceUsage { of: LimitedResourceKind::DiskBytes, client: None, count, limit })
     }
 
     pub(in crate::core) fn capacity_bytes(&self) -> Option<u64> {

@@ -3,13 +3,7 @@
 //! Metric names are a stable interface: dashboards and alerts use them. `docs/metrics.md` documents them, and a test
 //! checks that list. Labels contain the names of clients, topics and groups, but no keys or records.
 
-use std::{
-    cmp::Reverse,
-    collections::{BTreeMap, BTreeSet},
-    fmt, fs,
-    sync::atomic::Ordering::Relaxed,
-    time::UNIX_EPOCH,
-};
+use std::{cmp::Reverse, collections::BTreeMap, fmt, fs, sync::atomic::Ordering::Relaxed, time::UNIX_EPOCH};
 
 use prometheus_client::{
     collector::Collector,
@@ -242,6 +236,9 @@ impl MetricsBuilder {
                     LimitedResourceKind::Topics => "topics",
                     LimitedResourceKind::Fences => "fences",
                     LimitedResourceKind::IdempotencyKeys => "idempotency_keys",
+                    LimitedResourceKind::ProducerFences => "producer_fences",
+                    LimitedResourceKind::Transactions => "transactions",
+                    LimitedResourceKind::RecordBytes => "record_bytes",
                     LimitedResourceKind::KeyBytes => "key_bytes",
                     LimitedResourceKind::CheckpointBytes => "checkpoint_bytes",
                     LimitedResourceKind::MemoryBytes => "memory_bytes",
@@ -620,22 +617,16 @@ impl MetricsBuilder {
         );
 
         let certificates = snapshot.certificate_expiries.iter().map(|certificate| {
-            let of = match certificate.kind {
+            let of = match &certificate.kind {
                 CertificateKind::Broker => "broker",
                 CertificateKind::PeerCa => "ca_peers",
                 CertificateKind::ClientCa => "ca_clients",
                 CertificateKind::UnusableFiles => "files",
+                CertificateKind::Client(name) => &format!("client {name}"),
             };
             ([("certificate", of.to_owned())], certificate.expires)
         });
-
-        // A client can be connected with an old and a renewed certificate. Its one series has the earlier expiry.
-        let mut names = BTreeSet::new();
-        let clients = snapshot.client_cert_expiries.iter().filter(|(_, name)| names.insert(name));
-        let clients = clients.map(|(expires, name)| ([("certificate", format!("client {name}"))], *expires));
-        let certificates = certificates.chain(clients);
-        let help =
-            "When a certificate of this broker or of a connected client expires, in seconds since 1970.";
+        let help = "When a certificate of this broker or of a recent client expires, in seconds since 1970.";
         self.add_gauge("sequor_certificate_expiry_timestamp_seconds", help, certificates);
     }
 

@@ -49,8 +49,6 @@ pub(in crate::io) struct StatusSnapshot {
     /// Whether this broker has a connection to each of its peers.
     pub(in crate::io) is_connected_by_peer: Vec<(BrokerId, bool)>,
     pub(in crate::io) certificate_expiries: Vec<CertificateExpiry>,
-    /// The certificates of connected clients, as pairs of expiry time (Unix seconds) and client name.
-    pub(in crate::io) client_cert_expiries: Vec<(u64, String)>,
     /// Latency of writing and fsyncing the log or the vote.
     pub(in crate::io) fsync_latency: Histogram,
     /// Duration of event-loop iterations.

@@ -111,7 +111,8 @@ struct Route {
     members: Vec<Member>,
     /// Maximum number of tunnels of all principals.
     tunnels_max: usize,
-    /// Number of those tunnels that this principal must leave to administrators.
+    /// Number of those tunnels that this principal must leave to administrators. It is 0 for an administrator, which
+    /// has no share either.
     admin_reserved_tunnel_count: usize,
     /// Maximum number of tunnels of this principal.
     principal_tunnels_max: usize,

@@ -17,6 +17,7 @@ use std::{
 };
 
 use rustls::pki_types::{CertificateDer, UnixTime};
+use sequor_protocol::limits::principal_share;
 use sequor_protocol::{
     ALPN_CLIENT,
     relay::{RelayRejection, RelayRequest, RelayResponse},
@@ -115,10 +116,14 @@ impl Tunnels {
     fn admit(self: &Rc<Self>, principal: String, route: &Route) -> Result<Tunnel, RelayRejection> {
         let destination = route.destination?;
         let mut by_principal = self.count_by_principal.borrow_mut();
-        if by_principal.values().sum::<usize>() + route.admin_reserved_tunnel_count
-            >= route.tunnels_max.min(self.context.sockets_max)
-            || by_principal.get(&principal).copied().unwrap_or(0) >= route.principal_tunnels_max
-        {
+        let held = by_principal.get(&principal).copied().unwrap_or(0);
+        let held_by_others = by_principal.values().sum::<usize>() - held;
+        let limit = route.tunnels_max.min(self.context.sockets_max);
+        let share = match route.admin_reserved_tunnel_count {
+            0 => limit.saturating_sub(held_by_others),
+            reserved => principal_share(limit as u64, (held_by_others + reserved) as u64) as usize,
+        };
+        if held >= share.min(route.principal_tunnels_max) {
             return Err(RelayRejection::Busy);
         }
 

@@ -195,6 +195,8 @@ impl Checkpointer {
             }
         }
 
+        core.set_checkpoint_size(self.checkpoint_size_usage(), self.estimated_growth_bytes(core));
+
         if self.disk_reserve_failed_at.is_none() && self.disk.has_overwrite_used_reserve() {
             self.disk_reserve_failed_at = Some(now);
             core.set_checkpoint_shortage(now, Some(SegmentResourceKind::Disk));
@@ -260,7 +262,7 @@ impl Checkpointer {
 
     /// Returns an estimate of the bytes by which the next checkpoint is larger than the newest one.
     fn estimated_growth_bytes(&self, core: &BrokerCore) -> u64 {
-        core.checkpoint_growth_bytes() - self.newest.state_growth_bytes
+        core.checkpoint_growth_bytes().saturating_sub(self.newest.state_growth_bytes)
     }
 
     /// Returns a task that resizes the reserve, if the state has grown or shrunk. A new checkpoint is written before

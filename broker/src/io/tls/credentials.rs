@@ -124,7 +124,7 @@ impl Credentials {
             .reload_failed
             .get()
             .then_some(CertificateExpiry { kind: CertificateKind::UnusableFiles, expires: 0 });
-        self.certificate_expiries.iter().copied().chain(failure).collect()
+        self.certificate_expiries.iter().cloned().chain(failure).collect()
     }
 }
 

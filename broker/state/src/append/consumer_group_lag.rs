@@ -54,6 +54,8 @@ const GROUP_BYTES_MAX: usize = 72 << 10;
 const FILTER_NAME_BYTES_MAX: usize = 255;
 /// Maximum number of removals that one listing of groups visits. Beyond it, clients read the log to rule out a loss.
 const VISITED_REMOVALS_MAX: usize = 1 << 13;
+/// Beyond this number of topics, a filter is assumed to select records of every producer that it matches.
+const VISITED_TOPICS_MAX: usize = 1 << 11;
 /// Marks a `revision_at_reset` that is no revision, but stands for a commit whose records could not be counted.
 const RECOUNT_FLAG: u64 = 1 << 63;
 
@@ -721,8 +723,15 @@ impl ConsumerGroupTable {
         end_offset: Offset,
         state: &StateMachine,
     ) -> Result<(), Rejection> {
-        let reads =
-            |it: &&TrackedGroup| it.group.filter.producer.is_some() && it.group.filter.matches_producer(name);
+        // The filters without a producer sort first.
+        let filters = self.counters_by_filter.keys().rev().take_while(|filter| filter.producer.is_some());
+        let filters: Vec<_> =
+            filters.filter(|it| it.matches_producer(name) && may_have_records(name, it, state)).collect();
+        if filters.is_empty() {
+            return Ok(());
+        }
+
+        let reads = |it: &&TrackedGroup| filters.iter().any(|filter| ***filter == it.group.filter);
         for GroupLag { group, records, first_unprocessed: open, until, first, .. } in
             self.groups_by_key.values().filter(reads).map(|it| self.lag(it, state, 0))
         {
@@ -759,17 +768,33 @@ impl ConsumerGroupTable {
     }
 }
 
+/// Returns `false` if a producer has never written to any of the topics that a filter selects.
+fn may_have_records(producer: &str, filter: &RecordFilter, state: &StateMachine) -> bool {
+    let prefix = filter.topic_prefix.as_ref().map(|TopicPrefix { prefix }| prefix.as_str());
+    let Some(prefix) = filter.topic.as_deref().or(prefix) else { return true };
+    let counts = state.producers.record_counts(producer);
+    let names =
+        state.topics.iter_from(prefix).map(|(name, _)| name).take_while(|name| name.starts_with(prefix));
+    names.enumerate().any(|(visited, name)| {
+        visited == VISITED_TOPICS_MAX || filter.selects_topic(name) && counts.get(name) != Some(0)
+    })
+}
+
 /// Decodes the group that is stored in a key. Returns `None` for a partitioned group or an invalid value.
 fn decode_group(key: &Bytes, value: &[u8]) -> Option<ConsumerGroupState> {
-    let group = (value.len() <= GROUP_BYTES_MAX).then(|| ConsumerGroupState::from_bytes(value).ok())??;
+    let group = ConsumerGroupState::from_bytes(value).ok()?;
+    (is_within_limits(&group, value.len()) && group.partitions.is_none() && group.storage_key() == key)
+        .then_some(group)
+}
+
+/// Returns whether the brokers can track a group whose stored value has `value_bytes` bytes.
+pub(crate) fn is_within_limits(group: &ConsumerGroupState, value_bytes: usize) -> bool {
     let names = [&group.filter.topic, &group.filter.producer];
     let has_short_names =
         names.into_iter().flatten().all(|name| (1..=FILTER_NAME_BYTES_MAX).contains(&name.len()));
     let is_valid =
         |topics: &TopicPrefix| group.filter.topic.is_none() && topics.prefix.len() <= FILTER_NAME_BYTES_MAX;
-    (has_short_names
+    value_bytes <= GROUP_BYTES_MAX
+        && has_short_names
         && group.filter.topic_prefix.as_ref().is_none_or(is_valid)
-        && group.partitions.is_none()
-        && group.storage_key() == key)
-        .then_some(group)
 }

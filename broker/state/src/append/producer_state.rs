@@ -46,6 +46,7 @@ use super::{
     staged_sequences::StagedSequences,
 };
 use crate::{
+    cluster::ownership::Ownership,
     keys::evaluated_txn::{Commit, TxnOutcome},
     staging::table::{Run, StagingTable},
     state_hash::{StateHash, split_u128},
@@ -53,6 +54,9 @@ use crate::{
 
 /// The maximum number of batches and ranges of a small producer.
 const SMALL_ITEMS_MAX: usize = 64;
+/// Size in a checkpoint of a producer's fixed fields, and of each of its batches and ranges, in bytes.
+const FIXED_BYTES: usize = 64;
+const ITEM_BYTES: usize = 40;
 /// Beyond this number of aborted ranges, each discarded range of a named producer's own transaction evicts the oldest
 /// one. Failed batches can therefore still be aborted.
 pub(crate) const OWNER_ABORTS_MAX: usize = 32_768;
@@ -95,6 +99,8 @@ pub(crate) struct ProducerEntry {
     staged: StagedSequences,
     pub(crate) is_retired: bool,
     pub(crate) annotation: Arc<str>,
+    /// The owner of the name or the session.
+    pub(crate) ownership: Ownership,
     /// The hash of the name and the annotation.
     metadata_hash: StateHash,
     aborted_ranges_hash: StateHash,
@@ -142,6 +148,7 @@ impl ProducerEntry {
         Self {
             metadata_hash: hash_metadata(&name, ""),
             annotation: "".into(),
+            ownership: Ownership::default(),
             aborted_ranges_hash: StateHash::default(),
             name,
             epoch: Epoch(0),
@@ -641,7 +648,14 @@ impl ProducerEntry {
             part,
             size,
             counts.0,
+            self.ownership.hash_input(),
         ])
+    }
+
+    /// Returns an upper estimate of the producer's size in a checkpoint, in bytes.
+    pub(super) fn checkpoint_bytes(&self) -> u64 {
+        let item_count = self.dedup_window.len() + self.aborted_ranges.len() + self.staged.ranges().len();
+        (FIXED_BYTES + self.name.len() + self.annotation.len() + item_count * ITEM_BYTES) as u64
     }
 
     /// Returns whether the encoded producer takes at most a few kilobytes, so that it fits into a packed block.
@@ -713,6 +727,7 @@ pub(crate) struct EncodedProducer {
     annotation: String,
     newest_batch_chain: Option<BatchChain>,
     record_counts: TopicRecordCounts,
+    ownership: Ownership,
 }
 
 impl From<&ProducerEntry> for EncodedProducer {
@@ -746,6 +761,7 @@ impl From<&ProducerEntry> for EncodedProducer {
             annotation,
             newest_batch_chain,
             record_counts: producer.record_counts.clone(),
+            ownership: producer.ownership,
         }
     }
 }
@@ -764,6 +780,7 @@ impl From<EncodedProducer> for ProducerEntry {
         producer.is_retired = is_retired;
         producer.staged = encoded.staged;
         producer.record_counts = encoded.record_counts;
+        producer.ownership = encoded.ownership;
         encoded.dedup_entries.into_iter().for_each(|slot| producer.dedup_window.push(slot));
         encoded.aborted_ranges.into_iter().for_each(|(first, end)| producer.insert_aborted_range(first, end));
         producer

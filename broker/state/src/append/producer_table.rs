@@ -33,19 +33,27 @@ use super::{
     producer_store::{ProducerStore, ProducerStoreCheckpoint},
 };
 use crate::{
-    keys::evaluated_txn::Commit, pagination::take_page, shared_block::CheckpointBlocks, staging::table::Run,
-    state_hash::StateHash, state_machine::StateMachine,
+    cluster::ownership::{Ownership, PrincipalId, UsageByOwner},
+    keys::evaluated_txn::Commit,
+    pagination::take_page,
+    shared_block::CheckpointBlocks,
+    staging::table::Run,
+    state_hash::StateHash,
+    state_machine::StateMachine,
 };
 
 /// The table of all producers and sessions. A clone is O(1), through structural sharing.
 ///
 /// Invariants:
 /// 1. No id is above the id counter.
-/// 2. `state_hash` is the sum of the hashes of all producers.
+/// 2. `state_hash` is the sum of the hashes of all producers, `byte_usage` that of their sizes, and `name_usage` counts
+///    the named ones.
 #[derive(Clone, Debug, Default)]
 pub struct ProducerTable {
     store: ProducerStore,
     batch_index: ProducerIndex,
+    name_usage: UsageByOwner,
+    byte_usage: UsageByOwner,
     state_hash: StateHash,
 }
 
@@ -147,6 +155,30 @@ impl ProducerTable {
         wire::ProducerPage { producers, next: next.map(|next| next.name) }
     }
 
+    /// Iterates over the named producers in name order, starting at the name `from`.
+    pub(crate) fn iter_named_from(
+        &self,
+        from: &str,
+    ) -> impl Iterator<Item = (ProducerId, Cow<'_, ProducerEntry>)> {
+        self.store.named_producer_ids(from).filter_map(|id| Some((id, self.store.get(id)?)))
+    }
+
+    /// Returns the number of names, including retired ones.
+    pub(crate) fn name_usage(&self) -> &UsageByOwner {
+        &self.name_usage
+    }
+
+    /// Returns the estimated size of all producers and sessions in a checkpoint, in bytes.
+    #[must_use]
+    pub fn checkpoint_bytes(&self) -> u64 {
+        self.byte_usage.total()
+    }
+
+    /// Returns the same size for those of one owner.
+    pub(crate) fn checkpoint_bytes_of(&self, owner: PrincipalId) -> u64 {
+        self.byte_usage.held_by(owner)
+    }
+
     /// Returns the description of the named producer or session with this id, if it exists.
     #[must_use]
     pub fn describe_by_id(&self, id: ProducerId) -> Option<wire::ProducerInfo> {
@@ -226,9 +258,14 @@ impl ProducerTable {
         blocks: CheckpointBlocks,
     ) -> Option<Self> {
         let store = ProducerStore::from_checkpoint(checkpoint, blocks)?;
-        let mut state_hash = StateHash::default();
-        store.iter().for_each(|(id, producer)| state_hash += producer.state_hash(id));
-        Some(Self { store, batch_index: ProducerIndex::from_checkpoint(chains), state_hash })
+        let (name_usage, byte_usage, state_hash) = count_and_hash(&store);
+        Some(Self {
+            store,
+            batch_index: ProducerIndex::from_checkpoint(chains),
+            name_usage,
+            byte_usage,
+            state_hash,
+        })
     }
 
     pub(crate) fn apply_open(
@@ -236,18 +273,32 @@ impl ProducerTable {
         name: &str,
         instance: Instance,
         granted: AssignedProducerEpoch,
+        principal: PrincipalId,
         end: Offset,
     ) {
         let AssignedProducerEpoch { id, epoch } = granted;
         if self.store.name(id).is_none() {
-            self.add(id, ProducerEntry::new(name.into(), end));
+            let mut producer = ProducerEntry::new(name.into(), end);
+            producer.ownership = Ownership::new(principal);
+            self.name_usage.add(principal, 1);
+            self.add(id, producer);
         }
-        self.update_producer(id, |producer| producer.apply_open(instance, epoch, end));
+        self.update_producer(id, |producer| {
+            producer.ownership = producer.ownership.used_by(principal);
+            producer.apply_open(instance, epoch, end);
+        });
     }
 
     /// Adds a session: an anonymous producer in its first and only epoch.
-    pub(crate) fn apply_open_session(&mut self, id: ProducerId, instance: Instance, end: Offset) {
+    pub(crate) fn apply_open_session(
+        &mut self,
+        id: ProducerId,
+        instance: Instance,
+        owner: PrincipalId,
+        end: Offset,
+    ) {
         let mut producer = ProducerEntry::new("".into(), end);
+        producer.ownership = Ownership::new(owner);
         producer.apply_open(instance, Epoch(1), end);
         self.add(id, producer);
     }
@@ -256,6 +307,8 @@ impl ProducerTable {
     /// the id is not above the id counter.
     pub(crate) fn apply_delete(&mut self, id: ProducerId) {
         if let Some(producer) = self.store.remove(id) {
+            self.name_usage.subtract(producer.ownership.owner, (!producer.name.is_empty()).into());
+            self.byte_usage.subtract(producer.ownership.owner, producer.checkpoint_bytes());
             self.state_hash -= producer.state_hash(id);
         }
     }
@@ -311,11 +364,12 @@ impl ProducerTable {
     }
 
     fn add(&mut self, id: ProducerId, producer: ProducerEntry) {
+        self.byte_usage.add(producer.ownership.owner, producer.checkpoint_bytes());
         self.state_hash += producer.state_hash(id);
         self.store.insert(id, producer);
     }
 
-    /// Applies `change` to a producer, and updates the hash.
+    /// Applies `change` to a producer, and updates the hash and the size.
     pub(crate) fn update_producer<T>(
         &mut self,
         id: ProducerId,
@@ -323,7 +377,9 @@ impl ProducerTable {
     ) -> T {
         let changed = self.store.update(id, |producer| {
             self.state_hash -= producer.state_hash(id);
+            let bytes_before = producer.checkpoint_bytes();
             let changed = change(producer);
+            self.byte_usage.replace(producer.ownership.owner, bytes_before, producer.checkpoint_bytes());
             self.state_hash += producer.state_hash(id);
             changed
         });
@@ -351,16 +407,31 @@ impl ProducerTable {
         self.store.check_invariants();
         self.batch_index.check_invariants();
 
-        let mut state_hash = StateHash::default();
         let mut session_count = 0;
         for (id, producer) in self.store.iter() {
             producer.check_invariants(&state.staging);
             assert!(state.was_id_assigned(id), "producer {id} is above the id counter");
             assert_eq!(producer.name.is_empty(), state.sessions.is_alive(id), "whether {id} is a session");
             session_count += usize::from(producer.name.is_empty());
-            state_hash += producer.state_hash(id);
         }
         assert_eq!(state.sessions.len(), session_count, "each session has a producer");
+
+        let (name_usage, byte_usage, state_hash) = count_and_hash(&self.store);
+        assert_eq!(self.byte_usage, byte_usage, "the sizes of the producers");
+        assert_eq!(self.name_usage, name_usage, "the owners of the producer names");
         assert_eq!(self.state_hash, state_hash, "the hash of the producers");
     }
+}
+
+/// Returns the number of names and the size of the producers of each owner, and the sum of the hashes of all producers.
+fn count_and_hash(store: &ProducerStore) -> (UsageByOwner, UsageByOwner, StateHash) {
+    let mut byte_usage = UsageByOwner::default();
+    let mut name_usage = UsageByOwner::default();
+    let mut state_hash = StateHash::default();
+    for (id, producer) in store.iter() {
+        name_usage.add(producer.ownership.owner, (!producer.name.is_empty()).into());
+        byte_usage.add(producer.ownership.owner, producer.checkpoint_bytes());
+        state_hash += producer.state_hash(id);
+    }
+    (name_usage, byte_usage, state_hash)
 }

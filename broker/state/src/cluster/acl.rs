@@ -34,14 +34,15 @@ impl Principal {
         Self { name: ADMINISTRATOR.to_owned(), impersonator: None }
     }
 
+    /// Returns the name of the principal whose ACL rules apply, and which owns what its requests create.
+    #[must_use]
+    pub fn name(&self) -> &str {
+        &self.name
+    }
+
     /// Returns the proxy that impersonates this principal, if any.
     pub(crate) fn impersonator(&self) -> Option<&str> {
         self.impersonator.as_deref()
-    }
-
-    /// Returns the name in the connection's certificate: the proxy's if there is one, and otherwise the principal's.
-    pub fn certificate_name(&self) -> &str {
-        self.impersonator.as_ref().unwrap_or(&self.name)
     }
 }
 
@@ -129,14 +130,13 @@ impl AclTable {
             }
         }
 
-        let [fence_reports, recovery] = [Namespace::FENCE, Namespace::RECOVERY].map(|namespace| {
-            any_kind::range_without_kind(&namespace.all_keys()).expect("the keys are in one namespace")
-        });
+        // The libraries read the recovery state before they allocate ids or run tasks.
+        let recovery = any_kind::range_without_kind(&Namespace::RECOVERY.all_keys())
+            .expect("the keys are in one namespace");
         for grants in
             access.grants_by_principal.values_mut().filter(|grants| !grants.writable_keys.is_empty())
         {
-            cpu_cost::charge_units(8);
-            grants.add(AclPermission::Keys { keys: fence_reports.clone(), write: true });
+            cpu_cost::charge_units(4);
             grants.add(AclPermission::Keys { keys: recovery.clone(), write: false });
         }
         access
@@ -154,14 +154,18 @@ impl AclTable {
 
     /// Returns each principal that has a key size quota, with the keys that it may write and the quota in bytes.
     pub(crate) fn key_size_quotas(&self) -> impl Iterator<Item = (&str, &KeyRanges, u64)> + Clone {
-        let limited =
-            self.quotas.iter().filter_map(|(client, limits)| Some((client, limits.get(&QuotaKind::Keys)?)));
-        limited.map(|(client, limit)| (&client[..], &self.grants_of(client).writable_keys, *limit))
+        self.quotas_of_kind(QuotaKind::Keys)
+            .map(|(client, limit)| (client, self.writable_keys(client), limit))
     }
 
-    /// Returns the keys that count towards a principal's key size quota, or `None` if it has no such quota.
-    pub fn quota_key_ranges(&self, client: &str) -> Option<&KeyRanges> {
-        self.quotas(client)?.contains_key(&QuotaKind::Keys).then(|| &self.grants_of(client).writable_keys)
+    /// Returns each principal that has a quota of this kind, with its amount.
+    pub(super) fn quotas_of_kind(&self, kind: QuotaKind) -> impl Iterator<Item = (&str, u64)> + Clone {
+        self.quotas.iter().filter_map(move |(client, limits)| Some((&client[..], *limits.get(&kind)?)))
+    }
+
+    /// Returns the keys that a principal may write. They count towards its quota and its shares.
+    pub(crate) fn writable_keys(&self, client: &str) -> &KeyRanges {
+        &self.grants_of(client).writable_keys
     }
 
     /// Returns whether a principal has no ACL rule, and may therefore do nothing.

@@ -11,12 +11,11 @@
 //! Actions that the leader takes by itself, such as a trim by age, are not audited.
 
 use sequor_protocol::{
-    AUDIT_ENTRIES_MAX, AuditEntry, KeyRange, MemberChange, Op, StagedAction, TopicChange, TransactionError,
-    any_kind,
-    stored::{ReservedKey, StoredValue as _, kinds},
+    AuditEntry, KeyRange, MemberChange, Op, StagedAction, TopicChange, TransactionError, any_kind,
+    stored::{KeyKind, ReservedKey, StoredValue as _, kinds},
 };
 
-use super::authorization::{Principal, is_owned_by};
+use super::{authorization::Principal, managed_changes::managed_kinds};
 use crate::{
     keys::kv::KeyWrite,
     ops::{ChangeMember, ChangeStaged, ChangeTopic, Commit, EntryEffect, LoggedOp, Operation},
@@ -86,10 +85,7 @@ impl StateMachine {
         for effect in effects {
             let change = match effect {
                 EntryEffect::Commit(done) => {
-                    done.op
-                        .key_writes
-                        .iter()
-                        .for_each(|written| self.collect_key_changes(written, &mut changes));
+                    self.collect_commit_changes(&done.op, &mut changes);
                     let unfenced = done.op.fence_changes.iter().filter(|(_, lease)| lease.is_none());
                     changes.extend(unfenced.map(|(scope, _)| ("fence removed", scope.to_string())));
                     continue;
@@ -138,10 +134,13 @@ impl StateMachine {
                     let change = if op.delete { "producer deleted" } else { "producer retired" };
                     name.map(|name| (change, name))
                 }
-                EntryEffect::EndSession(LoggedOp { op, .. }) => {
-                    let instance = self.sessions.instance(op.session);
-                    let is_foreign = instance.is_some_and(|instance| !is_owned_by(instance, principal));
-                    is_foreign.then(|| ("lease revoked", op.session.to_string()))
+                EntryEffect::EndSession(LoggedOp { op, .. }) => self
+                    .is_foreign_session(op.session, principal)
+                    .then(|| ("lease revoked", op.session.to_string())),
+                // One record stands for all items of the page, which are the remaining effects.
+                EntryEffect::Release(LoggedOp { op, .. }) => {
+                    changes.extend([("resources released", op.principal.clone())]);
+                    break;
                 }
                 _ => None,
             };
@@ -150,10 +149,23 @@ impl StateMachine {
         changes
     }
 
+    fn collect_commit_changes(&self, commit: &Commit, changes: &mut AuditedChangeList) {
+        let puts = |write: &KeyWrite, kind: KeyKind| matches!(write, KeyWrite::Put { key, .. } if kind.contains(key));
+        // Altering a sequence, and resuming it after a restore, also write its start value.
+        let rewrites_start =
+            commit.key_writes.iter().any(|it| puts(it, kinds::ID_DEFINITION) || puts(it, kinds::ID_RESUMED));
+        for written in commit.key_writes.iter().filter(|it| !(rewrites_start && puts(it, kinds::ID_START))) {
+            self.collect_key_changes(written, changes);
+        }
+    }
+
     fn collect_key_changes(&self, written: &KeyWrite, changes: &mut AuditedChangeList) {
         match written {
-            KeyWrite::Put { key, version: 1, .. } => changes.extend(audited_change(key, KeyEvent::Created)),
-            KeyWrite::Put { key, .. } => changes.extend(audited_change(key, KeyEvent::Updated)),
+            KeyWrite::Put { key, version, .. } => {
+                let exists = self.redefined_object_exists(key).unwrap_or(*version > 1);
+                changes
+                    .extend(audited_change(key, if exists { KeyEvent::Updated } else { KeyEvent::Created }));
+            }
             KeyWrite::Delete { keys: KeyRange::One(key), .. } => {
                 changes.extend(audited_change(key, KeyEvent::Deleted));
             }
@@ -167,13 +179,13 @@ impl StateMachine {
 
     /// Collects the changes of deleting a range of reserved keys that starts at `from`.
     fn collect_range_deletion(&self, keys: &KeyRange, from: &[u8], changes: &mut AuditedChangeList) {
-        let mut audited = vec![kinds::ACL_RULE.all_keys(), kinds::GROUP_OFFSET.all_keys()];
-        match any_kind::range_without_kind(keys).and(any_kind::namespace_prefix(from)) {
-            Some(namespace) => {
-                audited.push(KeyRange::prefix([namespace, kinds::DEFINITION.as_bytes(), b"\0"].concat()));
-            }
+        let mut audited = vec![kinds::ACL_RULE.all_keys()];
+        if let Some(namespace) = any_kind::range_without_kind(keys).and(any_kind::namespace_prefix(from)) {
+            audited.extend(managed_kinds(namespace));
+        } else {
             // Finding the definitions of several namespaces would need a scan.
-            None => changes.extend([("reserved keys deleted", format!("from {}", from.escape_ascii()))]),
+            changes.extend([("reserved keys deleted", format!("from {}", from.escape_ascii()))]);
+            audited.push(kinds::GROUP_OFFSET.all_keys());
         }
 
         for deleted in audited.iter().filter_map(|audited| audited.intersection(keys)) {
@@ -185,7 +197,7 @@ impl StateMachine {
     }
 
     /// Returns the effect that writes the audit records for `changes`, or `None` if there are no changes. The effect
-    /// also deletes the oldest records beyond the limit.
+    /// also deletes the records beyond the limits: see `audit_retention.rs`.
     #[must_use]
     pub fn build_audit_effect(
         &self,
@@ -199,8 +211,8 @@ impl StateMachine {
             return None;
         }
 
-        let kv = &self.kv;
-        let at = kv.revision();
+        let owner = self.audit_owner(&principal.name);
+        let at = self.kv.revision();
         let mut written = Vec::new();
         let mut values = Vec::new();
         for (number, (change, of)) in (0..).zip(&changes) {
@@ -216,14 +228,12 @@ impl StateMachine {
             };
             let value = audited.encode();
             let bytes = u32::try_from(value.len()).expect("the names in an audit record are bounded");
-            let key = AuditEntry::storage_key(at.plus(1), number);
+            let key = owner.record_key(at.plus(1), number);
             written.push(KeyWrite::Put { key, bytes, created: at.plus(1), version: 1, lease: None });
             values.extend(value);
         }
 
-        let surplus = (kv.count_in_range(&kinds::AUDIT_ENTRY.all_keys()) + changes.len())
-            .saturating_sub(AUDIT_ENTRIES_MAX);
-        let oldest = kv.iter_live_of_kind(kinds::AUDIT_ENTRY).take(surplus).map(|(key, _)| key);
+        let oldest = self.displaced_audit_records(&owner, changes.len()).into_iter();
         written.extend(oldest.map(|key| KeyWrite::Delete { keys: KeyRange::One(key), count: 1 }));
         let commit = Commit::new_internal(at, written, values.into());
         let effect = EntryEffect::Commit(LoggedOp { op: commit, leader_assignment: () });
@@ -249,6 +259,20 @@ fn audited_change(key: &[u8], event: KeyEvent) -> Option<AuditedChange> {
     }
     if kinds::GROUP_OFFSET.contains(key) {
         return (event == KeyEvent::Deleted).then(|| ("group deleted", name.to_owned()));
+    }
+
+    if kinds::MIGRATION_SCRIPT.contains(key) {
+        let is_chunk = suffix.contains(&0);
+        let action = match event {
+            KeyEvent::Updated => "script replaced",
+            KeyEvent::Deleted if !is_chunk => "script deleted",
+            _ => return None,
+        };
+        let rank: u64 = str::from_utf8(suffix.split(|byte| *byte == 0).next()?).ok()?.parse().ok()?;
+        return Some((action, format!("{name}: script {}", rank.saturating_add(1))));
+    }
+    if kinds::ID_START.contains(key) {
+        return (event != KeyEvent::Created).then(|| ("definition changed", format!("{namespace} {name}")));
     }
 
     let action = match event {

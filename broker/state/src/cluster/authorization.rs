@@ -11,38 +11,43 @@
 //! every operation in exhaustive matches, so a new operation does not compile without them. Anything that no rule
 //! allows is rejected.
 //!
+//! Two requirements depend on the effects of a request, so the leader checks them after evaluating it: see
+//! `managed_changes.rs` and `keys/fencing_tokens.rs`.
+//!
 //! The leader checks the ACL rules against the same state in which it evaluates the request, so a rule change takes
 //! effect between two requests. Reads and deliveries are checked against the state that they return.
 //!
-//! A session belongs to the certificate that opened it. Its instance id starts with a digest of the certificate's name.
+//! A session belongs to the principal that opened it, whether directly or through any proxy.
 
 use sequor_protocol::{
     AclPermission, AclRule, Compare, ConsumerGroupState, FenceScope, Instance, KeyRange, Op,
-    OpenSessionRequest, ProducerId, RecordFilter, Rejection, Request, RetentionScope, SessionPurpose,
-    TopicAccess, TopicChange, TopicPrefix, TopicRetention, TransactionOwner, UNNAMED_TOPIC,
+    OpenSessionRequest, ProducerId, RecordFilter, Rejection, Request, RetentionScope, TopicAccess,
+    TopicChange, TopicPrefix, TopicRetention, TransactionOwner, UNNAMED_TOPIC,
     batch::Batch,
-    stored::{Namespace, StoredValue as _, kinds},
+    stored::{StoredValue as _, kinds},
 };
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::acl::PrincipalGrants;
 pub use super::acl::{AclTable, Principal};
+use super::{acl::PrincipalGrants, ownership::PrincipalId};
 use crate::{keys::transaction::Transaction, ops::Operation, state_machine::StateMachine};
 
 /// A permission that a request requires.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RequiredPermission {
-    /// The principal must have at least one ACL rule, of any kind.
-    AnyRule {
-        /// The rule that the rejection suggests if the principal has none.
-        suggested: AclRule,
-    },
+    /// The principal must have at least one ACL rule, of any kind. The rejection suggests none.
+    AnyRule,
     /// The principal must hold this grant.
     Grant(AclPermission),
-    /// Permission to create this topic with an inherited retention: that to manage it, or to append to it.
-    CreateTopic(String),
-    /// Permission to append records without a topic as this producer or session.
-    Append(ProducerId),
+    /// The principal must hold one of these grants. The rejection suggests the first.
+    AnyOf(Vec<AclPermission>),
+    /// Permission to look up this session: its owner's, or that to read the state.
+    DescribeSession {
+        /// The id of the session.
+        session: ProducerId,
+        /// Whether the response lists the attached keys, which its owner must then be allowed to read.
+        with_keys: bool,
+    },
     /// Permission to use the sequence numbers of this producer, or to use this session.
     Producer(ProducerId),
     /// Permission to end this session, which deletes its keys.
@@ -77,13 +82,37 @@ impl RequiredPermission {
     /// Returns the requirements to append this batch.
     #[must_use]
     pub fn for_append(batch: &Batch) -> Vec<Self> {
-        match batch.topic() {
-            Some(name) => vec![Self::Producer(batch.producer()), Self::for_topic(TopicAccess::Append, name)],
-            None => vec![Self::Append(batch.producer())],
-        }
+        vec![Self::Producer(batch.producer()), Self::for_record_write(batch.topic())]
     }
 
-    pub(crate) fn for_topic(access: TopicAccess, name: &str) -> Self {
+    /// Returns the requirement to append records with this topic, or without one, whichever producer writes them.
+    pub(crate) fn for_record_write(topic: Option<&str>) -> Self {
+        topic.map_or(Self::Grant(AclPermission::AppendLog), |name| Self::for_topic(TopicAccess::Append, name))
+    }
+
+    /// Returns the requirement to see the offsets, size and settings of a topic: any rule for that topic.
+    fn for_topic_lookup(name: &str) -> Self {
+        let grants = if name == UNNAMED_TOPIC {
+            vec![AclPermission::ReadLog, AclPermission::AppendLog]
+        } else {
+            let accesses = [TopicAccess::Read, TopicAccess::Append, TopicAccess::Manage];
+            accesses.map(|access| AclPermission::Topics(access, name.into())).into()
+        };
+        Self::for_lookup(grants)
+    }
+
+    /// Returns the requirement to see a fence with its fencing token.
+    pub(crate) fn for_fence_lookup(scope: &FenceScope) -> Self {
+        Self::for_lookup(fence_grants(scope))
+    }
+
+    /// Returns the requirement to look up one object: one of the grants for that object, or that to list all objects.
+    fn for_lookup(mut grants: Vec<AclPermission>) -> Self {
+        grants.push(AclPermission::ReadState);
+        Self::AnyOf(grants)
+    }
+
+    fn for_topic(access: TopicAccess, name: &str) -> Self {
         Self::Grant(AclPermission::Topics(access, name.into()))
     }
 
@@ -102,10 +131,6 @@ impl RequiredPermission {
     fn for_producer_name(name: &str) -> Self {
         Self::Grant(AclPermission::Producers(name.into()))
     }
-
-    fn any_rule(suggested: AclRule) -> Self {
-        Self::AnyRule { suggested }
-    }
 }
 
 impl Operation {
@@ -116,7 +141,7 @@ impl Operation {
         // Every write adds a log entry, so it requires at least one rule. The exception is a client that ends its own
         // session.
         if !matches!(self, Self::Revoke(_)) {
-            needs.push(RequiredPermission::any_rule(AclRule::AppendLog));
+            needs.push(RequiredPermission::AnyRule);
         }
         needs
     }
@@ -132,7 +157,8 @@ impl Operation {
             Self::ChangeTopic(request)
                 if request.change == TopicChange::Create(TopicRetention::Inherited) =>
             {
-                RequiredPermission::CreateTopic(request.name.clone())
+                let grant = |access| AclPermission::Topics(access, request.name.as_str().into());
+                RequiredPermission::AnyOf(vec![grant(TopicAccess::Manage), grant(TopicAccess::Append)])
             }
             Self::ChangeTopic(request) if request.name == UNNAMED_TOPIC => RequiredPermission::EVERYTHING,
             Self::ChangeTopic(request) => RequiredPermission::for_topic(TopicAccess::Manage, &request.name),
@@ -145,11 +171,7 @@ impl Operation {
             Self::KeepAlive(request) => {
                 return request.sessions.iter().copied().map(RequiredPermission::Producer).collect();
             }
-            Self::OpenSession(request) => RequiredPermission::any_rule(match request.purpose {
-                SessionPurpose::Writer => AclRule::AppendLog,
-                SessionPurpose::Lock => AclRule::for_objects(Namespace::LOCK, "*"),
-                SessionPurpose::Lease => AclRule::Write(String::new()),
-            }),
+            Self::OpenSession(_) => RequiredPermission::AnyRule,
             Self::Retain(request) if request.history_ms.is_none() && request.history_bytes.is_none() => {
                 RequiredPermission::Grant(AclPermission::Compact)
             }
@@ -157,6 +179,7 @@ impl Operation {
             | Self::Trim(_)
             | Self::SetRetentionRule(_)
             | Self::ChangeMember(_)
+            | Self::ReleasePage(_)
             | Self::RaiseFeatureLevel(_) => RequiredPermission::EVERYTHING,
             // Clients cannot send these operations.
             Self::EndSession(_)
@@ -169,6 +192,8 @@ impl Operation {
             | Self::TrimTopic(_)
             | Self::AdvanceWindow(_)
             | Self::ResolveRetention(_)
+            | Self::SetPrincipal(_)
+            | Self::Release(_)
             | Self::StageBatch(_)
             | Self::Placement(_)
             | Self::ChangeStaged(_)
@@ -185,16 +210,20 @@ pub fn required_read_permissions(request: &Request) -> Vec<RequiredPermission> {
         // No permission is needed: the brokers send their status and members to every client that connects.
         Request::GetStatus(_) | Request::ListMembers(_) => return Vec::new(),
 
-        Request::GetEnd(_) => RequiredPermission::any_rule(AclRule::ReadLog),
-        Request::ListFences(_) | Request::Retain(_) => RequiredPermission::any_rule(AclRule::ReadState),
-        // A client looks up a producer's next sequence number before it opens the producer.
-        Request::ListProducers(request) if request.limit == 1 => {
-            RequiredPermission::for_producer_name(&request.from)
+        Request::GetEnd(request) => match &request.topic {
+            Some(name) => RequiredPermission::for_topic_lookup(name),
+            None => RequiredPermission::AnyRule,
+        },
+        Request::Retain(_) => RequiredPermission::AnyRule,
+        Request::ListFences(request) if let Some(scope) = request.wanted_scope() => {
+            RequiredPermission::for_fence_lookup(scope)
+        }
+        Request::ListProducers(request) if let Some(name) = request.wanted_name() => {
+            RequiredPermission::for_lookup(vec![AclPermission::Producers(name.into())])
         }
         Request::Subscribe(request) => RequiredPermission::for_subscription(&request.filter),
-        // Like the end offset of the log, the offsets of a topic are no secret from a client that knows its name.
         Request::ListTopics(request) if request.limit == 1 && request.wanted_id().is_none() => {
-            RequiredPermission::any_rule(AclRule::Topic(TopicAccess::Read, (&*request.from).into()))
+            RequiredPermission::for_topic_lookup(&request.from)
         }
         Request::PreviewRetention(request) => match &request.scope {
             RetentionScope::Topic(name) if name != UNNAMED_TOPIC => {
@@ -206,15 +235,14 @@ pub fn required_read_permissions(request: &Request) -> Vec<RequiredPermission> {
         Request::Watch(request) => RequiredPermission::for_key_read(&request.keys),
         Request::ListGroups(request) => RequiredPermission::for_key_read(&request.keys),
         Request::Resolve(request) => RequiredPermission::Producer(request.producer),
-        // Any principal with an ACL rule may query the time to live of one lease. Listing its keys needs more
-        // permissions.
-        Request::ListLeases(request) if (request.limit, request.keys) == (1, 0) => {
-            RequiredPermission::any_rule(AclRule::ReadState)
+        Request::ListLeases(request) if let Some(session) = request.wanted_session() => {
+            RequiredPermission::DescribeSession { session, with_keys: request.keys > 0 }
         }
         Request::ListTransactions(request) if request.limit == 1 => {
             RequiredPermission::for_transaction(&request.from)
         }
         Request::ListProducers(_)
+        | Request::ListFences(_)
         | Request::ListLeases(_)
         | Request::ListTopics(_)
         | Request::ListRetentionRules(_)
@@ -229,6 +257,7 @@ pub fn required_read_permissions(request: &Request) -> Vec<RequiredPermission> {
         | Request::OpenSession(_)
         | Request::KeepAlive(_)
         | Request::Revoke(_)
+        | Request::Release(_)
         | Request::Txn(_)
         | Request::Trim(_)
         | Request::SetRetentionRule(_)
@@ -240,12 +269,7 @@ pub fn required_read_permissions(request: &Request) -> Vec<RequiredPermission> {
 
 fn transaction_permissions(transaction: &Transaction) -> Vec<RequiredPermission> {
     let request = &transaction.request;
-    let of_scope = |scope: &FenceScope| match scope {
-        FenceScope::Prefix(prefix) => RequiredPermission::for_key_write(KeyRange::prefix(prefix.clone())),
-        FenceScope::Producer(name) => RequiredPermission::for_producer_name(name),
-        FenceScope::Topic(name) => RequiredPermission::for_topic(TopicAccess::Append, name),
-        FenceScope::Log => RequiredPermission::EVERYTHING,
-    };
+    let of_scope = |scope| RequiredPermission::AnyOf(fence_grants(scope));
 
     // A transaction with an idempotency key has no producer.
     let mut needs = Vec::new();
@@ -255,6 +279,7 @@ fn transaction_permissions(transaction: &Transaction) -> Vec<RequiredPermission>
     needs.extend(request.when.iter().filter_map(Compare::keys).map(RequiredPermission::for_key_read));
     needs.extend(request.when.iter().filter_map(|compare| match compare {
         Compare::Staged(owner, ..) => Some(RequiredPermission::for_transaction(owner)),
+        Compare::TopicEnd(name, ..) => Some(RequiredPermission::for_topic_lookup(name)),
         _ => None,
     }));
 
@@ -293,6 +318,16 @@ fn transaction_permissions(transaction: &Transaction) -> Vec<RequiredPermission>
         }
     }
     needs
+}
+
+/// Returns the grants that each allow setting a fence, and removing it unless another principal holds it.
+fn fence_grants(scope: &FenceScope) -> Vec<AclPermission> {
+    let fence = AclPermission::Fence(scope.clone());
+    match scope {
+        // Opening a producer already excludes its other writers.
+        FenceScope::Producer(name) => vec![AclPermission::Producers(name.as_str().into()), fence],
+        _ => vec![fence],
+    }
 }
 
 /// Returns whether an op could make an id sequence repeat its ids.
@@ -351,6 +386,12 @@ impl StateMachine {
         let grants = access.grants_of(&principal.name);
         match needs.iter().find_map(|need| self.missing_rule(principal, grants, need)) {
             Some(missing) => denied(&principal.name, &missing),
+            None if grants.is_empty() && needs.contains(&RequiredPermission::AnyRule) => {
+                Err(Rejection::PermissionDenied {
+                    client: principal.name.clone(),
+                    missing_rule: String::new(),
+                })
+            }
             None => Ok(()),
         }
     }
@@ -365,61 +406,61 @@ impl StateMachine {
         let missing_grant =
             |wanted: &AclPermission| (!grants.allows(wanted)).then(|| AclRule::for_permission(wanted));
         match need {
-            RequiredPermission::AnyRule { suggested } => grants.is_empty().then(|| suggested.clone()),
+            // No particular rule is missing. `check_access` checks this requirement.
+            RequiredPermission::AnyRule => None,
             RequiredPermission::Grant(wanted) => missing_grant(wanted),
-            RequiredPermission::CreateTopic(name) => {
-                let missing_access =
-                    |access| missing_grant(&AclPermission::Topics(access, name.as_str().into()));
-                missing_access(TopicAccess::Append).and(missing_access(TopicAccess::Manage))
+            RequiredPermission::AnyOf(wanted) if wanted.iter().any(|wanted| grants.allows(wanted)) => None,
+            RequiredPermission::AnyOf(wanted) => {
+                Some(wanted.first().map_or(AclRule::Admin, AclRule::for_permission))
+            }
+            RequiredPermission::DescribeSession { session, with_keys } => {
+                let read_state = missing_grant(&AclPermission::ReadState)?;
+                let owner = RequiredPermission::Producer(*session);
+                if grants.is_empty() || self.missing_rule(principal, grants, &owner).is_some() {
+                    return Some(read_state);
+                }
+                let mut keys = self.kv.lease_keys(*session, &[]).take_while(|_| *with_keys);
+                keys.find_map(|key| {
+                    missing_grant(&AclPermission::Keys { keys: KeyRange::One(key), write: false })
+                })
             }
             RequiredPermission::EndSession(session) => {
                 self.missing_rule(principal, grants, &RequiredPermission::Producer(*session)).or_else(|| {
-                    // Sessions opened through a proxy, and leases with client-chosen ids, have no single owner.
-                    // Ending one therefore requires write access to each of its keys.
-                    let is_shared = principal.impersonator().is_some()
-                        || OpenSessionRequest::CLIENT_CHOSEN_IDS.contains(session);
+                    // Ending a lease without an owner requires write access to each of its keys.
+                    let is_shared = self.is_lease_without_owner(*session);
                     let mut keys = self.kv.lease_keys(*session, &[]).take_while(|_| is_shared);
                     keys.find_map(|key| {
                         missing_grant(&AclPermission::Keys { keys: KeyRange::One(key), write: true })
                     })
                 })
             }
-            // A lease with a client-chosen id may have been imported from another system, and has no owner.
-            RequiredPermission::Producer(lease) if OpenSessionRequest::CLIENT_CHOSEN_IDS.contains(lease) => {
-                None
-            }
-            RequiredPermission::Append(producer) | RequiredPermission::Producer(producer) => match self
-                .producers
-                .name(*producer)
-            {
+            RequiredPermission::Producer(lease) if self.is_lease_without_owner(*lease) => None,
+            RequiredPermission::Producer(producer) => match self.producers.name(*producer) {
                 Some(name) => missing_grant(&AclPermission::Producers(name.into())),
                 // Only live sessions are protected: any client may learn that a session has ended.
-                None if self.sessions.instance(*producer).is_some_and(|it| !is_owned_by(it, principal)) => {
-                    Some(AclRule::Admin)
-                }
-                None if matches!(need, RequiredPermission::Append(_)) => {
-                    missing_grant(&AclPermission::AppendLog)
-                }
-                None => None,
+                None => self.is_foreign_session(*producer, principal).then_some(AclRule::Admin),
             },
         }
     }
+
+    /// Returns whether a session is alive, and another principal has opened it.
+    pub(crate) fn is_foreign_session(&self, session: ProducerId, principal: &Principal) -> bool {
+        self.sessions.owner(session).is_some_and(|owner| owner != self.principals.id_of(&principal.name))
+    }
+
+    /// Returns whether a lease may have been imported from another system, where any client could use it. The import
+    /// keeps its id, and runs as the administrator.
+    fn is_lease_without_owner(&self, lease: ProducerId) -> bool {
+        OpenSessionRequest::CLIENT_CHOSEN_IDS.contains(&lease)
+            && self.sessions.owner(lease) == Some(PrincipalId::ADMINISTRATOR)
+    }
 }
 
-/// Binds a request to open a session to the principal's certificate, so that the same instance id from different
-/// certificates opens different sessions.
+/// Binds a request to open a session to its principal, so that the same instance id from different principals opens
+/// different sessions.
 pub fn bind_session_to_principal(principal: &Principal, mut request: Request) -> Request {
     if let Request::OpenSession(OpenSessionRequest { instance: Instance(bytes), .. }) = &mut request {
-        bytes[..8].copy_from_slice(&certificate_name_digest(principal));
+        bytes[..8].copy_from_slice(&xxh3_64(principal.name.as_bytes()).to_le_bytes());
     }
     request
-}
-
-pub(crate) fn is_owned_by(Instance(bytes): Instance, principal: &Principal) -> bool {
-    bytes[..8] == certificate_name_digest(principal)
-}
-
-/// Returns the digest of the certificate's name, which prefixes the instance ids of the sessions that it opens.
-pub fn certificate_name_digest(principal: &Principal) -> [u8; 8] {
-    xxh3_64(principal.certificate_name().as_bytes()).to_le_bytes()
 }

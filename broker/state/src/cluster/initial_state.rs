@@ -71,6 +71,8 @@ pub struct ClusterWideSettings {
     pub producers_max: u64,
     /// Maximum number of topics.
     pub topics_max: u64,
+    /// An upper bound for the limit of each table that principals share. Only tests lower it.
+    pub table_items_max: u64,
     /// Maximum size in bytes of a chain of batches in the index, unless it has one batch. A chain must fit into an
     /// entry, so only simulations with small segments need another value than the default.
     pub batch_chain_bytes_max: u32,
@@ -84,6 +86,7 @@ impl Default for ClusterWideSettings {
             feature_level: supported_feature_level(),
             producers_max: PRODUCERS_MAX,
             topics_max: TOPICS_MAX,
+            table_items_max: u64::MAX,
             batch_chain_bytes_max: CHAIN_BYTES_MAX,
             default_retention: TopicRetention::FOREVER,
         }

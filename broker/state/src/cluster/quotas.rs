@@ -1,11 +1,11 @@
-//! Quotas on a principal's number of leases and total key size. The state machine enforces them, so they are
-//! cluster-wide. Each broker enforces request and connection quotas on its own.
+//! Quotas on a principal's number of leases, and on the size of its keys and records. The leader checks them against
+//! the state machine, so they are cluster-wide. Each broker enforces request and connection quotas on its own.
 
-use sequor_protocol::{AclRule, QuotaKind, Rejection};
+use sequor_protocol::{AclRule, LimitedResourceKind, QuotaKind, Rejection, ResourceUsage, SessionPurpose};
 
-use super::authorization::{Principal, certificate_name_digest};
+use super::{authorization::Principal, shared_limits::ResourceGrowth};
 use crate::{
-    ops::{Commit, EntryEffect, LoggedOp},
+    ops::{EntryEffect, LoggedOp},
     state_machine::StateMachine,
 };
 
@@ -20,56 +20,66 @@ pub fn quota_exceeded_rejection(client: &str, quota: QuotaKind, max: u64, after_
 }
 
 impl StateMachine {
-    /// Checks that the principal's quota allows one more session. Sessions that a proxy opens for its clients count
-    /// against the proxy.
-    pub fn check_lease_quota(&self, principal: &Principal) -> Result<(), Rejection> {
-        let limits = self.kv().acl().quotas(principal.certificate_name());
-        match limits.and_then(|limits| limits.get(&QuotaKind::Leases)) {
-            Some(max)
-                if self
-                    .sessions()
-                    .ids_with_instance_prefix(certificate_name_digest(principal))
-                    .take(*max as usize)
-                    .count() as u64
-                    == *max =>
-            {
-                Err(quota_exceeded_rejection(
-                    principal.certificate_name(),
-                    QuotaKind::Leases,
-                    *max,
-                    RETRY_AFTER_MS,
-                ))
+    /// Checks that the effects of a request, which add `growth`, keep a principal within its quotas.
+    ///
+    /// # Errors
+    /// Returns [`Rejection::QuotaExceeded`] for a session beyond `limit leases`, and
+    /// [`Rejection::StorageQuotaExceeded`] if the records or keys would grow beyond `limit records` or `limit keys`.
+    pub fn check_quotas(
+        &self,
+        principal: &Principal,
+        effects: &[EntryEffect],
+        growth: &ResourceGrowth,
+    ) -> Result<(), Rejection> {
+        let client = principal.name();
+        for (&kind, &max) in self.kv.acl().quotas(client).into_iter().flatten() {
+            let grown_bytes = match kind {
+                QuotaKind::Leases if growth.opens_session() && self.session_count_of(client) >= max => {
+                    return Err(quota_exceeded_rejection(client, kind, max, RETRY_AFTER_MS));
+                }
+                QuotaKind::Records if growth.record_bytes > 0 => {
+                    Some(self.record_bytes_of(client) + growth.record_bytes)
+                }
+                QuotaKind::Keys => self.key_bytes_if_grown(client, effects),
+                _ => None,
+            };
+            if let Some(bytes) = grown_bytes.filter(|bytes| *bytes > max) {
+                let limit = AclRule::Limit(kind, max).to_string();
+                return Err(Rejection::StorageQuotaExceeded { client: client.to_owned(), limit, bytes });
             }
-            _ => Ok(()),
         }
+        Ok(())
     }
 
-    /// Checks that a transaction keeps the keys that the principal may write within its size quota. A transaction that
-    /// does not increase their size is always allowed.
-    pub fn check_key_quota(&self, principal: &Principal, effects: &[EntryEffect]) -> Result<(), Rejection> {
-        let access = self.kv().acl();
-        let (Some(keys), Some(limits)) =
-            (access.quota_key_ranges(&principal.name), access.quotas(&principal.name))
-        else {
-            return Ok(());
+    fn session_count_of(&self, client: &str) -> u64 {
+        let owner = self.principals.id_of(client);
+        SessionPurpose::ALL.into_iter().map(|purpose| self.sessions.usage(purpose).held_by(owner)).sum()
+    }
+
+    /// Returns the size of the keys that a principal may write after these effects, if they increase it.
+    fn key_bytes_if_grown(&self, client: &str, effects: &[EntryEffect]) -> Option<u64> {
+        let Some(EntryEffect::Commit(LoggedOp { op: commit, .. })) = effects.first() else { return None };
+        let mut after = self.kv.clone();
+        after.apply(&commit.key_writes, &commit.concatenated_values, 0, 0);
+
+        let keys = self.kv.acl().writable_keys(client);
+        Some(after.quota_bytes_used(keys)).filter(|bytes| *bytes > self.kv.quota_bytes_used(keys))
+    }
+
+    /// Returns the usage of each quota on stored bytes.
+    pub(super) fn quota_usage(&self) -> impl Iterator<Item = ResourceUsage> {
+        let usage = |of, client: &str, count, limit| ResourceUsage {
+            of,
+            client: Some(client.to_owned()),
+            count,
+            limit,
         };
-
-        let max = limits[&QuotaKind::Keys];
-        let mut after = self.kv().clone();
-        for effect in effects {
-            if let EntryEffect::Commit(LoggedOp {
-                op: Commit { key_writes, concatenated_values, .. }, ..
-            }) = effect
-            {
-                after.apply(key_writes, concatenated_values, 0, 0);
-            }
-        }
-
-        let bytes = after.quota_bytes_used(keys);
-        if bytes <= max || bytes <= self.kv().quota_bytes_used(keys) {
-            return Ok(());
-        }
-        let limit = AclRule::Limit(QuotaKind::Keys, max).to_string();
-        Err(Rejection::StorageQuotaExceeded { client: principal.name.clone(), limit, bytes })
+        let acl = self.kv.acl();
+        let records = acl.quotas_of_kind(QuotaKind::Records).map(move |(client, limit)| {
+            usage(LimitedResourceKind::RecordBytes, client, self.record_bytes_of(client), limit)
+        });
+        records.chain(acl.key_size_quotas().map(move |(client, keys, limit)| {
+            usage(LimitedResourceKind::KeyBytes, client, self.kv.quota_bytes_used(keys), limit)
+        }))
     }
 }

@@ -15,19 +15,26 @@ use bytes::Bytes;
 use imbl::OrdMap;
 use sequor_injected_bugs::inject_bug;
 use sequor_protocol::{
-    self as wire, FenceScope, FenceStatus, KeyRange, KeyRanges, LimitedResourceKind, ProducerId, Rejection,
-    Revision, Token, limits::FENCES_MAX, parent_or_own_name,
+    self as wire, FenceScope, FenceStatus, KeyRange, KeyRanges, ProducerId, Rejection, Revision, Token,
+    parent_or_own_name,
 };
 use serde::{Deserialize, Serialize};
 
 use super::{evaluated_txn::Commit, kv::KeyWrite};
-use crate::{cpu_cost, leases::sessions::SessionTable, pagination::take_page, state_hash::StateHash};
+use crate::{
+    cluster::ownership::{Ownership, PrincipalId, UsageByOwner},
+    cpu_cost,
+    leases::sessions::SessionTable,
+    pagination::take_page,
+    state_hash::StateHash,
+};
 
 /// The fencing token and lease of a fenced scope's holder.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct FenceHolder {
     pub(super) token: Token,
-    pub(super) lease: ProducerId,
+    pub(crate) lease: ProducerId,
+    pub(crate) ownership: Ownership,
 }
 
 /// All fences. A clone is O(1).
@@ -36,6 +43,8 @@ pub(crate) struct FenceHolder {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct FenceTable {
     by_scope: OrdMap<FenceScope, FenceHolder>,
+    usage: UsageByOwner,
+    producer_usage: UsageByOwner,
     state_hash: StateHash,
 }
 
@@ -43,8 +52,7 @@ impl FenceTable {
     /// Checks that one transaction may fence all these scopes.
     ///
     /// # Errors
-    /// Returns [`Rejection::FenceOverlaps`] if a scope overlaps a different fenced scope or occurs twice, and
-    /// [`Rejection::TooMany`] if the limit on fences would be exceeded.
+    /// Returns [`Rejection::FenceOverlaps`] if a scope overlaps a different fenced scope or occurs twice.
     pub(crate) fn check_can_fence(&self, scopes: &[&FenceScope]) -> Result<(), Rejection> {
         // The existing scopes, plus the new ones checked so far.
         let mut all = self.by_scope.clone();
@@ -57,29 +65,66 @@ impl FenceTable {
             if let Some(by) = by {
                 return Err(Rejection::FenceOverlaps { scope: scope.clone(), by: by.clone() });
             }
-            if is_new && all.len() >= FENCES_MAX {
-                return Err(Rejection::TooMany { of: LimitedResourceKind::Fences, limit: FENCES_MAX as u64 });
-            }
 
             if is_new {
-                all.insert(scope.clone(), FenceHolder { token: Token(0), lease: ProducerId(0) });
+                all.insert(scope.clone(), FenceHolder::default());
             }
         }
         Ok(())
     }
 
-    /// Fences a scope for this lease, or removes the fence if `lease` is `None`.
-    pub(crate) fn set_or_remove(&mut self, scope: &FenceScope, lease: Option<ProducerId>, token: Token) {
-        let before = match lease {
-            Some(lease) => self.by_scope.insert(scope.clone(), FenceHolder { token, lease }),
-            None => self.by_scope.remove(scope),
-        };
-        if let Some(before) = before {
-            self.state_hash -= hash_fence(scope, before);
+    /// Fences a scope for a lease of `principal`.
+    pub(crate) fn set(
+        &mut self,
+        scope: &FenceScope,
+        lease: ProducerId,
+        token: Token,
+        principal: PrincipalId,
+    ) {
+        let ownership =
+            self.holder(scope).map_or(Ownership::new(principal), |it| it.ownership.used_by(principal));
+        self.remove(scope);
+        self.insert(scope.clone(), FenceHolder { token, lease, ownership });
+    }
+
+    fn insert(&mut self, scope: FenceScope, holder: FenceHolder) {
+        self.state_hash += hash_fence(&scope, holder);
+        self.usage_of_mut(&scope).add(holder.ownership.owner, 1);
+        self.by_scope.insert(scope, holder);
+    }
+
+    /// Removes the fence of a scope, if it has one.
+    pub(crate) fn remove(&mut self, scope: &FenceScope) {
+        if let Some(holder) = self.by_scope.remove(scope) {
+            self.state_hash -= hash_fence(scope, holder);
+            self.usage_of_mut(scope).subtract(holder.ownership.owner, 1);
         }
-        if let Some(now) = self.by_scope.get(scope) {
-            self.state_hash += hash_fence(scope, *now);
-        }
+    }
+
+    fn usage_of_mut(&mut self, scope: &FenceScope) -> &mut UsageByOwner {
+        if matches!(scope, FenceScope::Producer(_)) { &mut self.producer_usage } else { &mut self.usage }
+    }
+
+    /// Returns the number of fenced scopes other than producer names.
+    pub(crate) fn usage(&self) -> &UsageByOwner {
+        &self.usage
+    }
+
+    /// Returns the number of fenced producer names.
+    pub(crate) fn producer_usage(&self) -> &UsageByOwner {
+        &self.producer_usage
+    }
+
+    pub(crate) fn contains(&self, scope: &FenceScope) -> bool {
+        self.by_scope.contains_key(scope)
+    }
+
+    /// Iterates over the fences in the order of their scopes, starting at `from` or at the first one.
+    pub(crate) fn iter_from(
+        &self,
+        from: Option<&FenceScope>,
+    ) -> impl Iterator<Item = (&FenceScope, &FenceHolder)> {
+        self.by_scope.range((from.cloned().map_or(Bound::Unbounded, Bound::Included), Bound::Unbounded))
     }
 
     /// Returns the fenced prefix that covers a key.
@@ -198,17 +243,17 @@ impl FenceTable {
     /// Restores the fences from a checkpoint.
     pub(crate) fn from_checkpoint(images: Vec<(FenceScope, FenceHolder)>) -> Self {
         let mut fences = Self::default();
-        images.into_iter().for_each(|(scope, FenceHolder { token, lease })| {
-            fences.set_or_remove(&scope, Some(lease), token);
-        });
+        images.into_iter().for_each(|(scope, holder)| fences.insert(scope, holder));
         fences
     }
 
-    /// Asserts that no scopes overlap, and recomputes the hash.
+    /// Asserts that no scopes overlap, and recomputes the usage and the hash.
     pub(crate) fn check_invariants(&self) {
         assert!(self.by_scope.keys().is_sorted_by(|a, b| !a.overlaps(b)), "fenced scopes do not overlap");
-        let hashes = self.by_scope.iter().map(|(scope, holder)| hash_fence(scope, *holder));
-        assert_eq!(self.state_hash, hashes.sum(), "the hash of the fences");
+        let rebuilt = Self::from_checkpoint(self.to_checkpoint());
+        assert_eq!(self.usage, rebuilt.usage, "the owners of the fences");
+        assert_eq!(self.producer_usage, rebuilt.producer_usage, "the owners of the producers' fences");
+        assert_eq!(self.state_hash, rebuilt.state_hash, "the hash of the fences");
     }
 }
 
@@ -228,8 +273,8 @@ pub(crate) fn next_fencing_token(at: Revision) -> Token {
     Token(at.plus(1).0)
 }
 
-fn hash_fence(scope: &FenceScope, FenceHolder { token, lease }: FenceHolder) -> StateHash {
-    StateHash::of_numbers([StateHash::of_value(scope).0, token.0, lease.0])
+fn hash_fence(scope: &FenceScope, FenceHolder { token, lease, ownership }: FenceHolder) -> StateHash {
+    StateHash::of_numbers([StateHash::of_value(scope).0, token.0, lease.0, ownership.hash_input()])
 }
 
 #[cfg(test)]
@@ -242,7 +287,7 @@ mod tests {
         let prefix = |prefix: &'static str| FenceScope::Prefix(prefix.into());
         for scope in [prefix("a/"), prefix("c"), FenceScope::Producer("p".into())] {
             fences.check_can_fence(&[&scope]).unwrap();
-            fences.set_or_remove(&scope, Some(ProducerId(1)), Token(7));
+            fences.set(&scope, ProducerId(1), Token(7), PrincipalId::ADMINISTRATOR);
         }
 
         for (key, fence) in [("a/", "a/"), ("a/b", "a/"), ("c", "c"), ("cc", "c")] {
@@ -262,7 +307,7 @@ mod tests {
             assert!(fences.check_can_fence(&[&overlapping]).is_err(), "{overlapping}");
         }
         assert!(fences.check_can_fence(&[&prefix("c")]).is_ok(), "a new holder may fence the same scope");
-        fences.set_or_remove(&prefix("c"), None, Token(8));
+        fences.remove(&prefix("c"));
         assert_eq!(fences.scope_for_key(b"c"), None);
     }
 }

@@ -1,27 +1,39 @@
 //! Checks the fencing tokens of writes to fenced scopes (`fences.rs`).
 //!
 //! Only the leader checks tokens, when it admits a request. The log holds only what the leader has admitted.
+//!
+//! A token is a revision, so any client can guess it. It is therefore valid only from the principal that holds the
+//! fence, and from those with the rule `fence SCOPE`.
 
 use std::collections::BTreeSet;
 
 use sequor_injected_bugs::inject_bug;
-use sequor_protocol::{FenceScope, ProducerId, Rejection, Token};
+use sequor_protocol::{AclPermission, FenceScope, ProducerId, Rejection, Token};
 
 use super::{fences::FenceHolder, kv::KeyWrite};
 use crate::{
+    cluster::authorization::{Principal, RequiredPermission},
     ops::{EntryEffect, LoggedOp},
     state_machine::StateMachine,
 };
 
 impl StateMachine {
-    /// Checks that a client with these fencing tokens may write all of `effects`.
+    /// Checks that a principal with these fencing tokens may write all of `effects`.
     ///
     /// # Errors
     /// Returns [`Rejection::FencingTokenRequired`] if an effect writes to a fenced scope without its current token or
-    /// after its lease has ended, or takes over a held fence without its token.
-    pub fn check_fencing_tokens(&self, effects: &[EntryEffect], tokens: &[Token]) -> Result<(), Rejection> {
+    /// after its lease has ended, or takes over a held fence without its token. Returns
+    /// [`Rejection::PermissionDenied`] if the principal uses the token of a fence that another principal holds, or
+    /// removes such a fence, without the rule `fence SCOPE`.
+    pub fn check_fencing_tokens(
+        &self,
+        principal: &Principal,
+        effects: &[EntryEffect],
+        tokens: &[Token],
+    ) -> Result<(), Rejection> {
         inject_bug!(TokensIgnored, return Ok(()));
-        if self.fences.len() == 0 {
+        // A release removes only what no held fence protects, and must work for a client that has fenced the log.
+        if self.fences.len() == 0 || matches!(effects.first(), Some(EntryEffect::Release(_))) {
             return Ok(());
         }
 
@@ -31,28 +43,61 @@ impl StateMachine {
         });
         let granted: Vec<_> = granted.collect();
         for (scope, lease) in &granted {
-            let holder =
-                self.fences.holder(scope).filter(|holder| lease.is_some_and(|it| it != holder.lease));
-            if let Some(FenceHolder { token, lease }) = holder
-                && self.sessions.is_alive(lease)
-                && !tokens.contains(&token)
-            {
-                return Err(Rejection::FencingTokenRequired { scope: scope.clone(), token, is_held: true });
+            let Some(holder) =
+                self.fences.holder(scope).filter(|holder| self.sessions.is_alive(holder.lease))
+            else {
+                continue;
+            };
+            if lease.is_some_and(|it| it != holder.lease) && !tokens.contains(&holder.token) {
+                return Err(self.token_required(principal, scope, holder.token, true));
             }
+            self.check_may_act_as_holder(principal, scope, holder.lease)?;
         }
 
         let granted: BTreeSet<_> = granted.into_iter().map(|(scope, _)| scope).collect();
         for scope in effects.iter().flat_map(|effect| self.fenced_scopes_written_by(effect)) {
-            let FenceHolder { token, lease } = self.fences.holder(scope).expect("the scope is fenced");
+            let FenceHolder { token, lease, .. } = self.fences.holder(scope).expect("the scope is fenced");
             let is_held = self.sessions.is_alive(lease);
-            let is_granted = granted.contains(scope);
+            // An operator can retire the name of a finished election. A deposed writer sends its old token, and cannot.
+            let is_finished = !is_held && tokens.is_empty() && matches!(scope, FenceScope::Producer(_));
+            let is_granted =
+                granted.contains(scope) || is_finished && matches!(effects, [EntryEffect::Retire(_)]);
             let may_write = is_granted || is_held && tokens.contains(&token);
             inject_bug!(FenceLostWithLease if !is_held, continue);
             if !may_write {
-                return Err(Rejection::FencingTokenRequired { scope: scope.clone(), token, is_held });
+                return Err(self.token_required(principal, scope, token, is_held));
+            }
+            if !is_granted {
+                self.check_may_act_as_holder(principal, scope, lease)?;
             }
         }
         Ok(())
+    }
+
+    /// Checks that the principal owns the lease that holds a fence, or has the rule `fence SCOPE`.
+    fn check_may_act_as_holder(
+        &self,
+        principal: &Principal,
+        scope: &FenceScope,
+        lease: ProducerId,
+    ) -> Result<(), Rejection> {
+        self.check_access(principal, &[RequiredPermission::Producer(lease)]).or_else(|_| {
+            self.check_access(principal, &[RequiredPermission::Grant(AclPermission::Fence(scope.clone()))])
+        })
+    }
+
+    /// Returns the rejection of a write without the token. It has the token only if the principal may look it up.
+    fn token_required(
+        &self,
+        principal: &Principal,
+        scope: &FenceScope,
+        token: Token,
+        is_held: bool,
+    ) -> Rejection {
+        let may_look_up =
+            self.check_access(principal, &[RequiredPermission::for_fence_lookup(scope)]).is_ok();
+        let token = if may_look_up { token } else { Token(0) };
+        Rejection::FencingTokenRequired { scope: scope.clone(), token, is_held }
     }
 
     /// Checks that no effect relies on a lease whose TTL has passed, but whose expiry the leader has failed to write.
@@ -89,6 +134,12 @@ impl StateMachine {
             }
         }
         Ok(())
+    }
+
+    /// Returns whether a producer name has a fence whose lease is alive.
+    pub(crate) fn is_producer_fence_held(&self, name: &str) -> bool {
+        let holder = self.fences.holder(&FenceScope::Producer(name.to_owned()));
+        holder.is_some_and(|holder| self.sessions.is_alive(holder.lease))
     }
 
     /// Returns the fenced scopes that an effect writes to.

@@ -6,4 +6,5 @@ mod fencing_tokens;
 pub mod kv;
 pub mod mvcc_reader;
 mod request_cost_budget;
+mod stored_values;
 pub mod transaction;

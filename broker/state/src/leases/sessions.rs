@@ -25,10 +25,11 @@
 
 use imbl::{OrdMap, OrdSet};
 use sequor_injected_bugs::inject_bug;
-use sequor_protocol::{Instance, ProducerId, Rejection, SessionPurpose, limits::SESSION_TTL_MS_MAX};
+use sequor_protocol::{Instance, ProducerId, SessionPurpose, limits::SESSION_TTL_MS_MAX};
 use serde::{Deserialize, Serialize};
 
 use crate::{
+    cluster::ownership::{PrincipalId, UsageByOwner},
     cpu_cost,
     ops::OpenSession,
     state_hash::{StateHash, split_u128},
@@ -42,6 +43,7 @@ const TRACKED_TTL_MS_MAX: u64 = SESSION_TTL_MS_MAX;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Session {
     instance: Instance,
+    pub(crate) owner: PrincipalId,
     /// Time to live without a keep-alive, in milliseconds.
     pub ttl_ms: u64,
     /// The log time at which the session may expire. A lower bound if the session is tracked.
@@ -66,6 +68,7 @@ impl Session {
             id.0,
             low,
             high,
+            self.owner.0,
             self.ttl_ms,
             self.deadline_ms,
             self.purpose as u64,
@@ -78,53 +81,26 @@ impl Session {
 /// All live sessions. A clone is O(1).
 ///
 /// Invariants: `by_instance` holds exactly the sessions of `by_id`. `tracked_ids` holds the tracked ones, and
-/// `by_deadline` all others. `count_by_purpose` has their number for each purpose. `hash` is the sum of their hashes.
+/// `by_deadline` all others. `usage_by_purpose` has their number for each purpose. `hash` is the sum of their hashes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SessionTable {
     by_id: OrdMap<ProducerId, Session>,
     by_instance: OrdMap<Instance, ProducerId>,
     by_deadline: OrdSet<(u64, ProducerId)>,
     tracked_ids: OrdSet<ProducerId>,
-    count_by_purpose: [usize; SessionPurpose::ALL.len()],
+    usage_by_purpose: [UsageByOwner; SessionPurpose::ALL.len()],
     hash: StateHash,
 }
 
 impl SessionTable {
-    /// Validates a request to open a session. Returns the existing session if this instance already has one.
-    ///
-    /// # Errors
-    /// Returns [`Rejection::TooMany`] if the limit for `purpose` is reached.
-    pub(crate) fn find_or_check_capacity(
-        &self,
-        instance: Instance,
-        purpose: SessionPurpose,
-    ) -> Result<Option<ProducerId>, Rejection> {
-        match self.by_instance.get(&instance) {
-            Some(id) => Ok(Some(*id)),
-            None if self.count(purpose) >= purpose.sessions_max() => {
-                Err(Rejection::TooMany { of: purpose.resource_kind(), limit: purpose.sessions_max() as u64 })
-            }
-            None => Ok(None),
-        }
-    }
-
-    pub(crate) fn has_instance(&self, instance: Instance) -> bool {
-        self.by_instance.contains_key(&instance)
-    }
-
-    /// Returns the live sessions whose instance ids start with `digest`.
-    pub fn ids_with_instance_prefix(&self, digest: [u8; 8]) -> impl Iterator<Item = ProducerId> {
-        let bound = |rest: u8| {
-            let mut instance = [rest; 16];
-            instance[..8].copy_from_slice(&digest);
-            Instance(instance)
-        };
-        self.by_instance.range(bound(0)..=bound(u8::MAX)).map(|(_, id)| *id)
+    /// Returns the session that this instance has opened, if it is alive.
+    pub(crate) fn id_of_instance(&self, instance: Instance) -> Option<ProducerId> {
+        self.by_instance.get(&instance).copied()
     }
 
     /// Returns the number of live sessions with this purpose.
-    pub(crate) fn count(&self, purpose: SessionPurpose) -> usize {
-        self.count_by_purpose[purpose as usize]
+    pub(crate) fn usage(&self, purpose: SessionPurpose) -> &UsageByOwner {
+        &self.usage_by_purpose[purpose as usize]
     }
 
     /// Returns the TTL that a keep-alive restarts, or `None` if the session has ended or cannot be renewed.
@@ -132,9 +108,9 @@ impl SessionTable {
         self.by_id.get(&id).filter(|session| session.is_renewable).map(|session| session.ttl_ms)
     }
 
-    /// Returns the instance that opened a session, or `None` if the session has ended.
-    pub(crate) fn instance(&self, id: ProducerId) -> Option<Instance> {
-        self.by_id.get(&id).map(|session| session.instance)
+    /// Returns the principal that opened a session, or `None` if the session has ended.
+    pub(crate) fn owner(&self, id: ProducerId) -> Option<PrincipalId> {
+        self.by_id.get(&id).map(|session| session.owner)
     }
 
     /// Returns the live sessions in id order, starting at `first`.
@@ -187,12 +163,18 @@ impl SessionTable {
         self.by_id.is_empty()
     }
 
-    pub(crate) fn apply_open(&mut self, id: ProducerId, request: &OpenSession, log_time_ms: u64) {
+    pub(crate) fn apply_open(
+        &mut self,
+        id: ProducerId,
+        request: &OpenSession,
+        owner: PrincipalId,
+        log_time_ms: u64,
+    ) {
         let OpenSession { instance, ttl_ms, purpose, .. } = *request;
         let deadline_ms = log_time_ms.saturating_add(ttl_ms);
         self.add(
             id,
-            Session { instance, ttl_ms, deadline_ms, purpose, is_tracked: false, is_renewable: true },
+            Session { instance, owner, ttl_ms, deadline_ms, purpose, is_tracked: false, is_renewable: true },
         );
     }
 
@@ -230,7 +212,7 @@ impl SessionTable {
     pub(crate) fn apply_expiry(&mut self, id: ProducerId) {
         if let Some(session) = self.by_id.remove(&id) {
             self.remove_from_indexes(id, &session);
-            self.count_by_purpose[session.purpose as usize] -= 1;
+            self.usage_by_purpose[session.purpose as usize].subtract(session.owner, 1);
             self.by_instance.remove(&session.instance);
         }
     }
@@ -254,7 +236,7 @@ impl SessionTable {
 
     fn add(&mut self, id: ProducerId, session: Session) {
         self.add_to_indexes(id, &session);
-        self.count_by_purpose[session.purpose as usize] += 1;
+        self.usage_by_purpose[session.purpose as usize].add(session.owner, 1);
         self.by_id.insert(id, session);
         self.by_instance.insert(session.instance, id);
     }
@@ -305,6 +287,7 @@ mod tests {
         sessions.apply_open(
             ProducerId(id),
             &OpenSession { instance, ttl_ms, purpose: SessionPurpose::Writer, requested_id: None },
+            PrincipalId::ADMINISTRATOR,
             now,
         );
     }
@@ -337,43 +320,7 @@ mod tests {
 
         sessions.apply_expiry(ProducerId(1));
         assert_eq!((expired(&sessions, 200), sessions.len()), (vec![2], 1));
-        let validated = |id| sessions.find_or_check_capacity(instance(id), SessionPurpose::Writer);
-        assert_eq!(validated(1), Ok(None), "the instance is removed with its session");
-        assert_eq!(validated(2), Ok(Some(ProducerId(2))));
-    }
-
-    #[test]
-    fn each_session_purpose_has_its_own_limit() {
-        for full in SessionPurpose::ALL {
-            let mut sessions = SessionTable::default();
-            let limit = full.sessions_max() as u64;
-            for id in 1..=limit {
-                let request =
-                    OpenSession { instance: instance(id), ttl_ms: 500, purpose: full, requested_id: None };
-                assert_eq!(sessions.find_or_check_capacity(request.instance, full), Ok(None));
-                sessions.apply_open(ProducerId(id), &request, 0);
-            }
-
-            for purpose in SessionPurpose::ALL {
-                let validated = sessions.find_or_check_capacity(instance(0), purpose);
-                let rejected = Err(Rejection::TooMany { of: full.resource_kind(), limit });
-                assert_eq!(validated, if purpose == full { rejected } else { Ok(None) }, "{purpose:?}");
-            }
-
-            assert_eq!(
-                sessions.find_or_check_capacity(instance(7), full),
-                Ok(Some(ProducerId(7))),
-                "the session already exists"
-            );
-
-            sessions.apply_expiry(ProducerId(7));
-            assert_eq!(
-                sessions.find_or_check_capacity(instance(0), full),
-                Ok(None),
-                "the expiry frees capacity"
-            );
-            let read = SessionTable::from_checkpoint(sessions.to_checkpoint());
-            assert_eq!((read.count(full), read.state_hash()), (sessions.count(full), sessions.state_hash()));
-        }
+        assert_eq!(sessions.id_of_instance(instance(1)), None, "the instance is removed with its session");
+        assert_eq!(sessions.id_of_instance(instance(2)), Some(ProducerId(2)));
     }
 }

@@ -11,13 +11,13 @@
 use imbl::OrdMap;
 use sequor_injected_bugs::inject_bug;
 use sequor_protocol::{
-    IdempotencyKey, InvalidRequestPart, LimitedResourceKind, Offset, Rejection, Sequence,
-    limits::DEADLINE_MS_MAX,
+    IdempotencyKey, InvalidRequestPart, Offset, Rejection, Sequence, limits::DEADLINE_MS_MAX,
 };
 use serde::{Deserialize, Serialize};
 
 use crate::{
     append::producer_table::TxnDedupResult,
+    cluster::ownership::{PrincipalId, UsageByOwner},
     cpu_cost,
     keys::evaluated_txn::TxnOutcome,
     state_hash::{StateHash, split_u128},
@@ -36,33 +36,34 @@ pub(crate) struct CommittedTxn {
     pub(crate) outcome: TxnOutcome,
     /// The end offset of the log when the transaction was evaluated.
     pub(crate) end_offset: Offset,
+    pub(crate) owner: PrincipalId,
 }
 
 /// The unexpired idempotency keys and the outcomes of their transactions.
 ///
-/// Invariant: `hash` is the sum of the hashes of `txns_by_expiry`.
+/// Invariant: `hash` is the sum of the hashes of `txns_by_expiry`, and `usage` counts them.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct IdempotencyKeys {
     /// Keyed by `until_ms` and id, so the keys that expire first come first, and new keys are adjacent.
     txns_by_expiry: OrdMap<(u64, [u8; 16]), CommittedTxn>,
+    usage: UsageByOwner,
     hash: StateHash,
 }
 
 fn entry_hash(
     IdempotencyKey { id, until_ms }: IdempotencyKey,
-    CommittedTxn { request_digest, outcome, end_offset }: CommittedTxn,
+    CommittedTxn { request_digest, outcome, end_offset, owner }: CommittedTxn,
 ) -> StateHash {
     let [a, b] = split_u128(id);
     let [c, d] = split_u128(request_digest);
-    StateHash::of_numbers([a, b, c, d, until_ms, outcome.state_hash().0, end_offset.0])
+    StateHash::of_numbers([a, b, c, d, until_ms, outcome.state_hash().0, end_offset.0, owner.0])
 }
 
 impl IdempotencyKeys {
     /// Checks whether a transaction is new or a duplicate at the given log time.
     ///
     /// # Errors
-    /// Fails if the deadline has passed or is too far ahead, if a different transaction used the same id, or if the
-    /// table is full.
+    /// Fails if the deadline has passed or is too far ahead, or if a different transaction used the same id.
     pub(crate) fn check_duplicate(
         &self,
         key: IdempotencyKey,
@@ -70,7 +71,7 @@ impl IdempotencyKeys {
         log_time_ms: u64,
     ) -> Result<TxnDedupResult, Rejection> {
         let IdempotencyKey { id, until_ms } = key;
-        if let Some(CommittedTxn { request_digest: stored_digest, outcome, end_offset: end }) =
+        if let Some(CommittedTxn { request_digest: stored_digest, outcome, end_offset: end, .. }) =
             self.txns_by_expiry.get(&(until_ms, id))
         {
             let is_same = *stored_digest == digest;
@@ -91,13 +92,6 @@ impl IdempotencyKeys {
                 limit: DEADLINE_AHEAD_MS_MAX,
             });
         }
-
-        if self.txns_by_expiry.len() >= IDEMPOTENCY_KEYS_MAX {
-            return Err(Rejection::TooMany {
-                of: LimitedResourceKind::IdempotencyKeys,
-                limit: IDEMPOTENCY_KEYS_MAX as u64,
-            });
-        }
         Ok(TxnDedupResult::Next)
     }
 
@@ -110,6 +104,7 @@ impl IdempotencyKeys {
     pub(crate) fn insert(&mut self, key: IdempotencyKey, txn: CommittedTxn) {
         inject_bug!(IdempotencyKeyNotStored, return);
         self.hash += entry_hash(key, txn);
+        self.usage.add(txn.owner, 1);
         self.txns_by_expiry.insert((key.until_ms, key.id), txn);
     }
 
@@ -120,13 +115,14 @@ impl IdempotencyKeys {
         {
             cpu_cost::charge_units(2);
             self.txns_by_expiry.remove(&(until_ms, id));
+            self.usage.subtract(known.owner, 1);
             self.hash -= entry_hash(IdempotencyKey { id, until_ms }, known);
         }
     }
 
     /// Returns the number of stored keys.
-    pub(crate) fn len(&self) -> usize {
-        self.txns_by_expiry.len()
+    pub(crate) fn usage(&self) -> &UsageByOwner {
+        &self.usage
     }
 
     pub(crate) fn state_hash(&self) -> StateHash {
@@ -147,10 +143,11 @@ impl IdempotencyKeys {
         keys
     }
 
-    /// Recomputes the hash.
+    /// Recomputes the usage and the hash.
     pub(crate) fn check_invariants(&self) {
-        let hashes = self.to_checkpoint().into_iter().map(|(key, txn)| entry_hash(key, txn));
-        assert_eq!(self.hash, hashes.sum(), "the hash of the idempotency keys");
+        let rebuilt = Self::from_checkpoint(self.to_checkpoint());
+        assert_eq!(self.usage, rebuilt.usage, "the owners of the idempotency keys");
+        assert_eq!(self.hash, rebuilt.hash, "the hash of the idempotency keys");
     }
 }
 
@@ -170,7 +167,8 @@ mod tests {
             has_writes: true,
             delete_count_or_sum: 0,
         };
-        let known = CommittedTxn { request_digest: [2; 16], outcome, end_offset: Offset(3) };
+        let known =
+            CommittedTxn { request_digest: [2; 16], outcome, end_offset: Offset(3), owner: PrincipalId(1) };
         assert_eq!(done.check_duplicate(key, known.request_digest, 100), Ok(TxnDedupResult::Next));
 
         done.insert(key, known);
@@ -184,40 +182,13 @@ mod tests {
         );
 
         done.remove_expired(499);
-        assert_eq!((done.len(), done.check_duplicate(key, known.request_digest, 499)), (1, again));
+        assert_eq!((done.usage.total(), done.check_duplicate(key, known.request_digest, 499)), (1, again));
         done.remove_expired(500);
         assert_eq!(
             done.check_duplicate(key, known.request_digest, 500),
             Err(Rejection::DeadlinePassed { log_time_ms: 500 })
         );
-        assert_eq!((done.len(), done.state_hash()), (0, StateHash::default()));
-    }
-
-    #[test]
-    fn at_the_limit_only_new_transactions_are_rejected() {
-        let key = |number: usize| IdempotencyKey { id: (number as u128).to_be_bytes(), until_ms: 500 };
-        let outcome = TxnOutcome {
-            base_revision: Revision(7),
-            failed_compare_index: None,
-            has_writes: true,
-            delete_count_or_sum: 0,
-        };
-
-        let mut done = IdempotencyKeys::default();
-        for number in 0..IDEMPOTENCY_KEYS_MAX {
-            assert_eq!(done.check_duplicate(key(number), [2; 16], 0), Ok(TxnDedupResult::Next));
-            done.insert(
-                key(number),
-                CommittedTxn { request_digest: [2; 16], outcome, end_offset: Offset(3) },
-            );
-        }
-
-        let full = Rejection::TooMany {
-            of: LimitedResourceKind::IdempotencyKeys,
-            limit: IDEMPOTENCY_KEYS_MAX as u64,
-        };
-        assert_eq!(done.check_duplicate(key(IDEMPOTENCY_KEYS_MAX), [2; 16], 0), Err(full));
-        assert!(matches!(done.check_duplicate(key(0), [2; 16], 0), Ok(TxnDedupResult::Duplicate { .. })));
+        assert_eq!((done.usage.total(), done.state_hash()), (0, StateHash::default()));
     }
 
     #[test]

@@ -75,21 +75,18 @@ impl AppendOp {
     pub(super) fn check_topic_may_be_used(&self, state: &StateMachine) -> Result<(), Rejection> {
         match self.batch.topic().filter(|name| state.topics.get(name).is_none()) {
             Some(name) if self.requires_topic => Err(TopicError::NotFound.into_rejection(name)),
-            Some(name) => state.check_append_may_create(&[name]),
+            Some(name) => check_append_may_create(name),
             None => Ok(()),
         }
     }
 }
 
-impl StateMachine {
-    /// Checks that an append may create the topics with these names.
-    pub(super) fn check_append_may_create(&self, names: &[&str]) -> Result<(), Rejection> {
-        match names.iter().find(|name| name.contains(SUBTOPIC_SEPARATOR)) {
-            Some(subtopic) => Err(TopicError::NotFound.into_rejection(subtopic)),
-            None => self.check_room_for_topics(names.len()),
-        }
-    }
+/// Checks that an append may create the topic with this name, which it may unless that is a subtopic.
+pub(super) fn check_append_may_create(name: &str) -> Result<(), Rejection> {
+    if name.contains(SUBTOPIC_SEPARATOR) { Err(TopicError::NotFound.into_rejection(name)) } else { Ok(()) }
+}
 
+impl StateMachine {
     /// Returns the position that the next batch of this producer and topic gets.
     pub(crate) fn next_batch_position(&self, producer: ProducerId, topic: Option<&str>) -> BatchPosition {
         let topic = self.topics.get(topic.unwrap_or(UNNAMED_TOPIC));
@@ -125,6 +122,7 @@ impl StateMachine {
         debug_assert_eq!(position.offset, self.end_offset, "offsets have no gaps");
         let appended = AppendedRun {
             run,
+            writer: self.entry_principal,
             log_offset: position.offset,
             log_time_ms: self.log_time_ms,
             written_at_ms: position.topic.written_ms,
@@ -194,7 +192,7 @@ impl WriteOp for AppendOp {
         if let Some(name) = topic
             && position.topic.id == state.topics.next_id()
         {
-            state.topics.create(name, TopicRetention::Inherited);
+            state.topics.create(name, TopicRetention::Inherited, state.entry_principal);
         }
         if !state.groups.is_empty() {
             let name = state.producers.filter_name(batch.producer());

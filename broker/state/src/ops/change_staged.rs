@@ -45,7 +45,7 @@ impl WriteOp for ChangeStaged {
     fn apply(&self, (): (), state: &mut StateMachine) -> Response {
         match *self {
             Self::Begin { ref owner, timeout_ms } => {
-                state.staging.begin(owner.clone(), state.log_time_ms, timeout_ms);
+                state.staging.begin(owner.clone(), state.entry_principal, state.log_time_ms, timeout_ms);
             }
             Self::Commit(id) => state.commit_transaction(id),
             Self::Abort(id) => _ = state.abort_transaction(id),

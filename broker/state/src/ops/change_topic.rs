@@ -37,7 +37,7 @@ impl WriteRequest for ChangeTopicRequest {
             self.change.subtopic_names(name).filter(|name| state.topics.get(name).is_none()).count();
         let is_needed = match self.change {
             TopicChange::CreateWithSubtopics(retention, ref suffixes) => match topic {
-                None => state.check_room_for_topics(1 + missing).map(|()| true)?,
+                None => true,
                 Some(topic)
                     if topic.own_retention() == retention
                         && missing == 0
@@ -53,11 +53,10 @@ impl WriteRequest for ChangeTopicRequest {
                     with_id(id)?.subtopic_count() as usize + missing,
                     SUBTOPICS_MAX,
                 )?;
-                state.check_room_for_topics(missing)?;
                 missing > 0
             }
             TopicChange::Create(retention) => match topic {
-                None => state.check_room_for_topics(1).map(|()| true)?,
+                None => true,
                 Some(topic) if topic.own_retention() == retention => false,
                 Some(_) => return Err(TopicError::Exists.into_rejection(name)),
             },
@@ -124,7 +123,7 @@ impl WriteOp for ChangeTopic {
 
         match self.change {
             TopicChange::Create(retention) | TopicChange::CreateWithSubtopics(retention, _) => {
-                state.topics.create(&self.name, retention);
+                state.topics.create(&self.name, retention, state.entry_principal);
             }
             TopicChange::AddSubtopics(..) => {}
             TopicChange::SetRetention(_, retention) | TopicChange::ExtendRetention(_, retention) => {
@@ -141,7 +140,7 @@ impl WriteOp for ChangeTopic {
         }
         for name in self.change.subtopic_names(&self.name) {
             if let (Some(parent), None) = (state.topics.get(&self.name), state.topics.get(&name)) {
-                state.topics.create(&name, parent.own_retention());
+                state.topics.create(&name, parent.own_retention(), state.entry_principal);
             }
         }
 

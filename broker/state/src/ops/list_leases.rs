@@ -7,7 +7,11 @@ use crate::pagination::take_page;
 
 impl ReadOp for ListLeasesRequest {
     fn execute(&self, view: ReadContext<'_>) -> Result<ListLeasesResponse, Rejection> {
-        let leases = view.state.sessions.iter_from(self.from).map(|(id, session)| {
+        // A lookup needs fewer permissions than a list, so it must not reveal other sessions.
+        let sessions = view.state.sessions.iter_from(self.from);
+        let sessions =
+            sessions.take_while(|(id, _)| self.wanted_session().is_none_or(|wanted| *id == wanted));
+        let leases = sessions.map(|(id, session)| {
             let keys = view.state.kv.lease_keys(id, &self.keys_from);
             // A request for zero keys must not reveal the first key through the page cursor.
             let keys = keys.take_while(|_| self.keys > 0);

@@ -43,11 +43,13 @@ mod preview_retention;
 mod query_or_abort_sequence;
 mod raise_feature_level;
 mod range;
+mod release_resources;
 mod relocate_changes;
 mod relocate_records;
 mod relocate_staged;
 mod relocate_values;
 mod retire_producer;
+mod set_principal;
 mod set_retention_rule;
 mod split_extent;
 mod stage;
@@ -77,6 +79,7 @@ pub(crate) use placement::PLACEMENT_BYTES_MAX;
 pub use placement::Placement;
 pub use query_or_abort_sequence::{FirstAbortedSequence, Resolve};
 pub use raise_feature_level::RaiseFeatureLevel;
+pub use release_resources::Release;
 pub use relocate_changes::RelocateChanges;
 pub use relocate_records::RelocateRecords;
 pub use relocate_staged::RelocateStaged;
@@ -87,11 +90,12 @@ use sequor_protocol::{
     ListFencesRequest, ListGroupsRequest, ListLeasesRequest, ListMembersRequest, ListProducersRequest,
     ListRetentionRulesRequest, ListTopicsRequest, ListTransactionsRequest, Offset, OpenProducerRequest,
     OpenSessionRequest, PreviewRetentionRequest, ProtocolFeature, RaiseFeatureLevelRequest, RangeRequest,
-    Rejection, Request, ResolveRequest, Response, RetainRequest, RetireRequest, Revision, RevokeRequest, Rpc,
-    SequenceOutcome, SetRetentionRuleRequest, SubscribeRequest, Timeline, TrimRequest, WatchQuery,
-    batch::Batch, encoding::encoded_size, limits::LEASE_KEYS_BYTES_MAX, ops::RpcDescriptor,
+    Rejection, ReleaseRequest, Request, ResolveRequest, Response, RetainRequest, RetireRequest, Revision,
+    RevokeRequest, Rpc, SequenceOutcome, SetRetentionRuleRequest, SubscribeRequest, Timeline, TrimRequest,
+    WatchQuery, batch::Batch, encoding::encoded_size, limits::LEASE_KEYS_BYTES_MAX, ops::RpcDescriptor,
 };
 use serde::{Serialize, Serializer, de::DeserializeOwned};
+pub use set_principal::SetPrincipal;
 pub use set_retention_rule::{ResolveRetention, SetRetentionRule};
 pub use split_extent::{ExtentBatch, SplitExtent};
 pub use stage::{StageBatch, StageOp};
@@ -264,8 +268,8 @@ where
 pub enum EvaluationResult {
     /// The operation has this effect. Applying the effect produces the response.
     Write(EntryEffect),
-    /// The operation has these effects, and this response. It is a transaction, or a staged batch that is rejected and
-    /// makes its transaction fail.
+    /// The operation has these effects, and this response. It is a transaction, a release, or a staged batch that is
+    /// rejected and makes its transaction fail.
     Commit(Vec<EntryEffect>, Response),
     /// The operation is already applied. It changes nothing, and gets this response.
     AlreadyApplied(Response),
@@ -274,6 +278,18 @@ pub enum EvaluationResult {
     Rebatched(Batch),
     /// The operation is rejected.
     Reject(Rejection),
+}
+
+impl EvaluationResult {
+    /// Returns the effects that the operation would log.
+    #[must_use]
+    pub fn effects(&self) -> &[EntryEffect] {
+        match self {
+            Self::Write(effect) => std::slice::from_ref(effect),
+            Self::Commit(effects, _) => effects,
+            Self::AlreadyApplied(_) | Self::Rebatched(_) | Self::Reject(_) => &[],
+        }
+    }
 }
 
 /// Maximum encoded size of an assignment in bytes.
@@ -299,6 +315,7 @@ macro_rules! operations {
                     Request::Stage(stage) => Operation::Stage(StageOp::from_request(stage)?.into()),
                     Request::Txn(request) => Operation::Txn(Transaction::from_request(request)?.into()),
                     Request::Revoke(request) => Operation::Revoke(request),
+                    Request::Release(request) => Operation::ReleasePage(request),
                     $(Request::$op(op) if op.is_write() => Operation::$op(op),)+
                     read @ ($(Request::$op(_))|+ | $(Request::$read(_))|+ | $(Request::$broker(_))|+) => {
                         return Ok(Err(read));
@@ -312,8 +329,8 @@ macro_rules! operations {
         pub fn execute_read(request: &Request, view: ReadContext<'_>) -> Result<Response, Rejection> {
             match request {
                 $(Request::$read(op) => op.execute(view).map($read_request::into_response),)+
-                Request::Append(_) | Request::Stage(_) | Request::Txn(_) | Request::Revoke(_) | $(Request::$op(_))|+
-                    | $(Request::$broker(_))|+ => {
+                Request::Append(_) | Request::Stage(_) | Request::Txn(_) | Request::Revoke(_) | Request::Release(_)
+                    | $(Request::$op(_))|+ | $(Request::$broker(_))|+ => {
                     Err(Rejection::Unsupported { what: ProtocolFeature::Kind(request.opcode()) })
                 }
             }
@@ -330,6 +347,8 @@ macro_rules! operations {
             Txn(Box<Transaction>),
             /// Revokes a session. The log stores an [`EndSession`], which lists the session's keys.
             Revoke(RevokeRequest),
+            /// Releases resources. The log stores a [`Release`], and an effect for each item.
+            ReleasePage(ReleaseRequest),
             $(#[doc = concat!("See [`", stringify!($request), "`].")] $op($request),)+
             $(#[doc = concat!("See [`", stringify!($internal), "`].")] $internal($internal),)+
         }
@@ -351,6 +370,7 @@ macro_rules! operations {
                     Self::Stage(_) => StageBatch::FEATURE_LEVEL,
                     Self::Txn(_) => Commit::FEATURE_LEVEL,
                     Self::Revoke(_) => EndSession::FEATURE_LEVEL,
+                    Self::ReleasePage(_) => Release::FEATURE_LEVEL,
                     $(Self::$op(_) => $op::FEATURE_LEVEL,)+
                     $(Self::$internal(_) => $internal::FEATURE_LEVEL,)+
                 }
@@ -362,7 +382,7 @@ macro_rules! operations {
                     Self::Append(op) => op.epoch(),
                     Self::Stage(op) => op.append.epoch(),
                     Self::Txn(transaction) => Some(transaction.request.epoch),
-                    Self::Revoke(_) => None,
+                    Self::Revoke(_) | Self::ReleasePage(_) => None,
                     $(Self::$op(op) => op.epoch(),)+
                     $(Self::$internal(_) => None,)+
                 }
@@ -375,6 +395,7 @@ macro_rules! operations {
                     Self::Stage(op) => op.encoded_bytes_max(),
                     Self::Txn(transaction) => transaction.encoded_bytes_max,
                     Self::Revoke(_) => LEASE_KEYS_BYTES_MAX + 2 * ASSIGNMENT_BYTES_MAX,
+                    Self::ReleasePage(_) => release_resources::PAGE_BYTES_MAX,
                     $(Self::$op(op) => EFFECT_HEADER_BYTES + encoded_size(&op.to_op()) + ASSIGNMENT_BYTES_MAX,)+
                     $(Self::$internal(op) => {
                         EFFECT_HEADER_BYTES + encoded_size(op) + op.payload().len() + ASSIGNMENT_BYTES_MAX
@@ -391,6 +412,7 @@ macro_rules! operations {
                         state.evaluate_txn(transaction, values).unwrap_or_else(EvaluationResult::Reject)
                     }
                     Self::Revoke(op) => state.evaluate_revoke(*op),
+                    Self::ReleasePage(op) => state.evaluate_release(op),
                     $(Self::$op(op) => evaluate_request(op, state, EntryEffect::$op),)+
                     $(Self::$internal(op) => evaluate_internal_op(op, state, EntryEffect::$internal),)+
                 }
@@ -588,7 +610,7 @@ operations! {
         RaiseFeatureLevel(RaiseFeatureLevelRequest) SetRetentionRule(SetRetentionRuleRequest);
     internal: EndSession Commit RelocateValues LeaveJoint ExtendSessions TrimTopic RelocateRecords
         SplitExtent RelocateChanges StageBatch Placement ChangeStaged RelocateStaged AdvanceWindow
-        ResolveRetention;
+        ResolveRetention SetPrincipal Release;
     reads: GetEnd(GetEndRequest) Resolve(ResolveRequest) ListProducers(ListProducersRequest)
         Subscribe(SubscribeRequest) Range(RangeRequest) Watch(WatchQuery)
         Retain(RetainRequest) ListLeases(ListLeasesRequest) ListFences(ListFencesRequest)

@@ -1,8 +1,6 @@
 //! `OpenProducerRequest` opens a named producer, and fences its previous epoch.
 
-use sequor_protocol::{
-    Epoch, Instance, LimitedResourceKind, OpenProducerRequest, Rejection, Response, Token,
-};
+use sequor_protocol::{Epoch, Instance, OpenProducerRequest, Rejection, Response, Token};
 use serde::{Deserialize, Serialize};
 
 use super::{WriteEvaluation, WriteOp, WriteRequest};
@@ -30,13 +28,9 @@ impl WriteRequest for OpenProducerRequest {
     }
 
     fn evaluate(&self, state: &StateMachine) -> Result<WriteEvaluation<AssignedProducerEpoch>, Rejection> {
-        let limit = state.initial_config.settings().producers_max;
         let granted = match state.producers.evaluate_open(&self.name, self.instance, self.expected_epoch)? {
             OpenProducerDecision::AlreadyOpen(producer) => {
                 return Ok(WriteEvaluation::AlreadyApplied(Response::OpenProducer(producer)));
-            }
-            OpenProducerDecision::Create if state.producers.len() as u64 >= limit => {
-                return Err(Rejection::TooMany { of: LimitedResourceKind::Names, limit });
             }
             OpenProducerDecision::Create => {
                 AssignedProducerEpoch { id: state.next_producer_id(), epoch: Epoch(1) }
@@ -72,7 +66,13 @@ impl WriteOp for OpenProducer {
     fn apply(&self, granted: AssignedProducerEpoch, state: &mut StateMachine) -> Response {
         state.id_counter = state.id_counter.max(Token(granted.id.0));
         state.abort_transaction_of(granted.id);
-        state.producers.apply_open(&self.name, self.instance, granted, state.end_offset);
+        state.producers.apply_open(
+            &self.name,
+            self.instance,
+            granted,
+            state.entry_principal,
+            state.end_offset,
+        );
         let info = state.producers.describe(&self.name);
         Response::OpenProducer(info.expect("the producer was just inserted"))
     }

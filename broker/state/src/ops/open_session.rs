@@ -30,7 +30,7 @@ impl WriteRequest for OpenSessionRequest {
     type Op = OpenSession;
 
     fn evaluate(&self, state: &StateMachine) -> Result<WriteEvaluation<AssignedSessionId>, Rejection> {
-        let Some(id) = state.sessions.find_or_check_capacity(self.instance, self.purpose)? else {
+        let Some(id) = state.sessions.id_of_instance(self.instance) else {
             return match self.requested_id {
                 Some(lease) if state.sessions.is_alive(lease) => {
                     Err(Rejection::LeaseExists { lease: lease.into() })
@@ -64,15 +64,15 @@ impl WriteOp for OpenSession {
         id == self.requested_id.unwrap_or(state.next_producer_id())
             && self.requested_id.is_none_or(|id| OpenSessionRequest::CLIENT_CHOSEN_IDS.contains(&id))
             && state.producer(id).is_err()
-            && !state.sessions.has_instance(self.instance)
+            && state.sessions.id_of_instance(self.instance).is_none()
     }
 
     fn apply(&self, AssignedSessionId { id }: AssignedSessionId, state: &mut StateMachine) -> Response {
         if self.requested_id.is_none() {
             state.id_counter = state.id_counter.max(Token(id.0));
         }
-        state.producers.apply_open_session(id, self.instance, state.end_offset);
-        state.sessions.apply_open(id, self, state.log_time_ms);
+        state.producers.apply_open_session(id, self.instance, state.entry_principal, state.end_offset);
+        state.sessions.apply_open(id, self, state.entry_principal, state.log_time_ms);
         let info = state.producers.describe_by_id(id);
         Response::OpenSession(info.expect("the session was just inserted"))
     }

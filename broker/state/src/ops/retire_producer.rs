@@ -4,9 +4,11 @@
 //! is at most the id counter, and not in the table.
 //!
 //! Readers filter records by the current name of their producer, so a name cannot be deleted while a consumer group
-//! needs it.
+//! needs it. The name's fence is removed with it, and needs no token once its holder's lease has ended.
 
-use sequor_protocol::{Epoch, ProducerId, Rejection, Response, RetireRequest, RetireResponse, Sequence};
+use sequor_protocol::{
+    Epoch, FenceScope, ProducerId, Rejection, Response, RetireRequest, RetireResponse, Sequence,
+};
 use serde::{Deserialize, Serialize};
 
 use super::{WriteEvaluation, WriteOp, WriteRequest};
@@ -35,7 +37,10 @@ impl WriteRequest for RetireRequest {
             // A session has no name, and ending it may have to delete keys. `RevokeRequest` handles that.
             return Err(Rejection::UnknownProducer);
         }
-        match state.producer(self.producer).and_then(|producer| producer.evaluate_retire(self.epoch)) {
+        let evaluation = match state
+            .producer(self.producer)
+            .and_then(|producer| producer.evaluate_retire(self.epoch))
+        {
             Ok(Some(retired)) if !self.delete => {
                 Ok(WriteEvaluation::AlreadyApplied(Response::Retire(retired)))
             }
@@ -43,19 +48,31 @@ impl WriteRequest for RetireRequest {
                 Ok(WriteEvaluation::AlreadyApplied(Response::Retire(RetireResponse { next: Sequence(0) })))
             }
             Ok(_) if self.delete => {
-                if let Some(name) = state.producers.name(self.producer) {
-                    let reach = state.producer(self.producer)?.end_offset().unwrap_or(state.end_offset);
-                    let reach = reach.max(state.staging.placed_end_offset(self.producer));
-                    state.groups.check_producer_consumed(name, reach, state)?;
-                }
+                state.check_producer_deletable(self.producer)?;
                 Ok(WriteEvaluation::Write(()))
             }
             validated => validated.map(|_| WriteEvaluation::Write(())),
+        }?;
+
+        if let (Some(found), Ok(producer)) = (self.if_next, state.producer(self.producer))
+            && found != producer.next_sequence
+        {
+            return Err(Rejection::SequenceGap { expected: producer.next_sequence, found });
         }
+        Ok(evaluation)
     }
 
     fn to_op(&self) -> Retire {
         Retire { producer: self.producer, epoch: self.epoch, delete: self.delete }
+    }
+}
+
+impl StateMachine {
+    /// Checks that no consumer group needs the name of a producer.
+    pub(super) fn check_producer_deletable(&self, id: ProducerId) -> Result<(), Rejection> {
+        let Some(name) = self.producers.name(id) else { return Ok(()) };
+        let reach = self.producer(id)?.end_offset().unwrap_or(self.end_offset);
+        self.groups.check_producer_consumed(name, reach.max(self.staging.placed_end_offset(id)), self)
     }
 }
 
@@ -70,6 +87,9 @@ impl WriteOp for Retire {
     }
 
     fn apply(&self, (): (), state: &mut StateMachine) -> Response {
+        if let Some(name) = state.producers.name(self.producer) {
+            state.fences.remove(&FenceScope::Producer(name.to_owned()));
+        }
         let retired = state.producers.apply_retire(self.producer);
         state.abort_transaction_of(self.producer);
         state.staging.remove_placed_end_offset(self.producer);

@@ -167,7 +167,6 @@ impl StateMachine {
             }
             (StageTarget::Begin { timeout_ms } | StageTarget::Key { timeout_ms, .. }, _) => *timeout_ms,
         };
-        self.check_room_for_transactions(current.is_none().into())?;
         Ok((self.staging.next_id(), Some((owner, timeout_ms))))
     }
 
@@ -220,10 +219,10 @@ impl WriteOp for StageBatch {
             if let Some(previous) = state.staging.get_by_owner(owner) {
                 state.abort_transaction(previous.id);
             }
-            state.staging.begin(owner.clone(), state.log_time_ms, *timeout_ms);
+            state.staging.begin(owner.clone(), state.entry_principal, state.log_time_ms, *timeout_ms);
         }
         if let Some(name) = batch.topic().filter(|name| state.topics.get(name).is_none()) {
-            state.topics.create(name, TopicRetention::Inherited);
+            state.topics.create(name, TopicRetention::Inherited, state.entry_principal);
         }
 
         let (source, slot) = state.next_staging_slot(self.transaction, &batch);

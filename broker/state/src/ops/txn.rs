@@ -25,7 +25,7 @@ use sequor_protocol::{
     TxnBranch, batch::Batch,
 };
 
-use super::{AppendOp, EntryEffect, EvaluationResult, LoggedOp};
+use super::{AppendOp, EntryEffect, EvaluationResult, LoggedOp, append::check_append_may_create};
 use crate::{
     append::producer_table::TxnDedupResult,
     keys::{
@@ -134,8 +134,8 @@ impl StateMachine {
         Ok(EvaluationResult::Commit(effects, Response::Txn(TransactionResult { topic_offsets, ..response })))
     }
 
-    /// Returns the topic offsets that these batches get if they follow the records of `staged`, and checks that there
-    /// is room for the topics that they create.
+    /// Returns the topic offsets that these batches get if they follow the records of `staged`, and checks that they
+    /// may create their topics.
     fn next_topic_offsets(
         &self,
         staged: Option<TransactionId>,
@@ -152,9 +152,9 @@ impl StateMachine {
             });
             offsets.push(std::mem::replace(end, end.plus(count.into())));
         }
-        self.check_append_may_create(&Vec::from_iter(
-            ends.into_keys().filter(|name| self.topics.get(name).is_none()),
-        ))?;
+        ends.into_keys()
+            .filter(|name| self.topics.get(name).is_none())
+            .try_for_each(check_append_may_create)?;
         Ok(offsets)
     }
 

@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 
 use sequor_injected_bugs::inject_bug;
 use sequor_protocol::{
-    LimitedResourceKind, ProducerId, Rejection, StagedAction, TopicAccess, TransactionError, TransactionId,
-    TransactionOwner, TxnBranch, limits::STAGED_TRANSACTIONS_MAX,
+    ProducerId, Rejection, StagedAction, TransactionError, TransactionId, TransactionOwner, TxnBranch,
+    limits::DEADLINE_MS_MAX,
 };
 
 use super::table::StagedTransaction;
@@ -25,19 +25,15 @@ impl StateMachine {
     /// the placements among them.
     ///
     /// # Errors
-    /// Returns [`Rejection::Transaction`] if a transaction cannot be opened or committed, and [`Rejection::TooMany`] if
-    /// there is no room for a new one.
+    /// Returns [`Rejection::Transaction`] if a transaction cannot be opened or committed.
     pub(crate) fn evaluate_staged_ops(&self, branch: &TxnBranch) -> Result<Vec<EntryEffect>, Rejection> {
         let mut effects = Vec::new();
-        let mut new_count = 0;
         for (owner, action) in branch.staged_ops() {
             let change = match (action, self.staging.get_by_owner(owner)) {
                 (StagedAction::Open { timeout_ms }, None) => {
                     if let TransactionOwner::Producer(id) = owner {
                         self.producer(*id).map_err(|_| TransactionError::ProducerFenced)?;
                     }
-                    new_count += 1;
-                    self.check_room_for_transactions(new_count)?;
                     ChangeStaged::Begin { owner: owner.clone(), timeout_ms }
                 }
                 (StagedAction::Open { .. }, Some(transaction)) => {
@@ -84,13 +80,21 @@ impl StateMachine {
         Ok(())
     }
 
-    /// Checks that there is room for this many new staged transactions.
-    pub(crate) fn check_room_for_transactions(&self, new: usize) -> Result<(), Rejection> {
-        if self.staging.len() + new > STAGED_TRANSACTIONS_MAX {
-            let limit = STAGED_TRANSACTIONS_MAX as u64;
-            return Err(Rejection::TooMany { of: LimitedResourceKind::Transactions, limit });
-        }
-        Ok(())
+    /// Returns whether a transaction must keep its entry after a failure. That is so while its owner is an existing
+    /// key, because the next batch for that key would begin a new transaction, and commit only the later records.
+    pub(crate) fn needs_failed_entry(&self, transaction: &StagedTransaction) -> bool {
+        matches!(&transaction.owner, TransactionOwner::Key(key) if self.kv.mod_revision(key).is_some())
+    }
+
+    /// Returns whether the leader may remove the entry of a failed transaction that its owner has not aborted. A
+    /// producer first gets time to learn the reason of the failure. Its later requests get `NotOpen`.
+    #[must_use]
+    pub fn is_failed_entry_obsolete(&self, transaction: &StagedTransaction, log_time_ms: u64) -> bool {
+        let has_outlived_requests =
+            || transaction.deadline_ms().saturating_add(DEADLINE_MS_MAX.into()) <= log_time_ms;
+        transaction.failure.is_some()
+            && !self.needs_failed_entry(transaction)
+            && (matches!(transaction.owner, TransactionOwner::Key(_)) || has_outlived_requests())
     }
 
     /// Returns the staged transaction that a branch commits, if it names one that exists.
@@ -129,8 +133,8 @@ impl StateMachine {
     pub(crate) fn commit_permissions(&self, operation: &Operation) -> Vec<RequiredPermission> {
         let parts = self.commit_candidates(operation).flat_map(|it| self.staging.parts_of(it.id));
         let permissions = parts.filter_map(|part| match part.source.topic {
-            Some(id) => Some(RequiredPermission::for_topic(TopicAccess::Append, self.topics.name_of(id)?)),
-            None => Some(RequiredPermission::Append(part.source.producer)),
+            Some(id) => Some(RequiredPermission::for_record_write(Some(self.topics.name_of(id)?))),
+            None => Some(RequiredPermission::for_record_write(None)),
         });
         permissions.collect()
     }

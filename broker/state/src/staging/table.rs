@@ -12,7 +12,11 @@ use sequor_wal::Index;
 use serde::{Deserialize, Serialize};
 
 use super::{filter_counts::FilterCounts, hashed_map::HashedMap};
-use crate::{append::batch_chain::BatchChain, state_hash::StateHash};
+use crate::{
+    append::batch_chain::BatchChain,
+    cluster::ownership::{PrincipalId, UsageByOwner},
+    state_hash::StateHash,
+};
 
 /// A transaction that is open, or that has failed and is not aborted yet.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -21,6 +25,8 @@ pub struct StagedTransaction {
     pub id: TransactionId,
     /// The owner, which has no other transaction.
     pub owner: TransactionOwner,
+    /// The principal that has begun the transaction. The entry and the staged bytes count against it.
+    pub(crate) principal: PrincipalId,
     /// The log time at which the transaction was begun, in milliseconds.
     pub began_at_ms: u64,
     /// The age in milliseconds at which the leader expires the transaction.
@@ -36,7 +42,7 @@ pub struct StagedTransaction {
 }
 
 impl StagedTransaction {
-    fn deadline_ms(&self) -> u64 {
+    pub(super) fn deadline_ms(&self) -> u64 {
         self.began_at_ms.saturating_add(self.timeout_ms)
     }
 }
@@ -147,7 +153,8 @@ impl BatchSlot {
 ///
 /// Invariants:
 /// 1. No id is above `newest_id`, which never decreases.
-/// 2. `ids_by_owner` has exactly the transactions, and `open_by_deadline` those that have not failed.
+/// 2. `ids_by_owner` has exactly the transactions, and `open_by_deadline` those that have not failed. `usage` counts
+///    them, and `byte_usage` their bytes.
 /// 3. Only open transactions have parts, and each part has runs. Between two entries, the counts of a transaction and
 ///    of a part are the sums over their runs.
 #[derive(Clone, Debug, Default)]
@@ -159,6 +166,8 @@ pub struct StagingTable {
     placed_end_offsets: HashedMap<ProducerId, Offset>,
     ids_by_owner: OrdMap<TransactionOwner, TransactionId>,
     open_by_deadline: OrdSet<(u64, TransactionId)>,
+    usage: UsageByOwner,
+    byte_usage: UsageByOwner,
     newest_id: TransactionId,
 }
 
@@ -194,8 +203,25 @@ impl StagingTable {
         self.get(id).is_some_and(|transaction| transaction.failure.is_none())
     }
 
-    pub(crate) fn len(&self) -> usize {
-        self.ids_by_owner.len()
+    /// Returns the number of transactions, including the failed ones.
+    pub(crate) fn usage(&self) -> &UsageByOwner {
+        &self.usage
+    }
+
+    /// Returns the staged bytes.
+    pub(crate) fn byte_usage(&self) -> &UsageByOwner {
+        &self.byte_usage
+    }
+
+    /// Returns whether a failed transaction has an entry.
+    #[must_use]
+    pub fn has_failed_transactions(&self) -> bool {
+        self.ids_by_owner.len() > self.open_by_deadline.len()
+    }
+
+    /// Iterates over the transactions in the order of their ids, starting at `from`.
+    pub fn iter_from_id(&self, from: TransactionId) -> impl Iterator<Item = &StagedTransaction> {
+        self.transactions.range(from..).map(|(_, transaction)| transaction)
     }
 
     /// Iterates over the transactions in the order of their owners, starting at `from`.
@@ -271,11 +297,18 @@ impl StagingTable {
     }
 
     /// Begins a transaction with the next id. The owner must have none.
-    pub(crate) fn begin(&mut self, owner: TransactionOwner, now_ms: u64, timeout_ms: u64) {
+    pub(crate) fn begin(
+        &mut self,
+        owner: TransactionOwner,
+        principal: PrincipalId,
+        now_ms: u64,
+        timeout_ms: u64,
+    ) {
         self.newest_id = self.next_id();
         self.insert(StagedTransaction {
             id: self.newest_id,
             owner,
+            principal,
             began_at_ms: now_ms,
             timeout_ms,
             failure: None,
@@ -287,6 +320,8 @@ impl StagingTable {
 
     fn insert(&mut self, transaction: StagedTransaction) {
         self.ids_by_owner.insert(transaction.owner.clone(), transaction.id);
+        self.usage.add(transaction.principal, 1);
+        self.byte_usage.add(transaction.principal, transaction.bytes);
         if transaction.failure.is_none() {
             self.open_by_deadline.insert((transaction.deadline_ms(), transaction.id));
         }
@@ -305,6 +340,7 @@ impl StagingTable {
         let mut transaction = self.get(id).expect("the transaction is open").clone();
         transaction.record_count += u64::from(batch.record_count);
         transaction.bytes += batch.stored_bytes();
+        self.byte_usage.add(transaction.principal, batch.stored_bytes());
         transaction.run_count += u32::from(slot.run.is_none());
         self.transactions.insert(id, transaction);
 
@@ -342,6 +378,8 @@ impl StagingTable {
     pub(crate) fn remove(&mut self, id: TransactionId) -> Option<StagedTransaction> {
         let transaction = self.transactions.remove(id)?;
         self.ids_by_owner.remove(&transaction.owner);
+        self.usage.subtract(transaction.principal, 1);
+        self.byte_usage.subtract(transaction.principal, transaction.bytes);
         inject_bug!(StagedOwnerStaysIndexed, self.ids_by_owner.insert(transaction.owner.clone(), id));
         self.open_by_deadline.remove(&(transaction.deadline_ms(), id));
         self.parts.remove_range(part_range(id));
@@ -396,6 +434,8 @@ impl StagingTable {
         let rebuilt = Self::from_checkpoint(self.to_checkpoint());
         assert_eq!(self.ids_by_owner, rebuilt.ids_by_owner, "the index of transaction owners");
         assert_eq!(self.open_by_deadline, rebuilt.open_by_deadline, "the index of transaction deadlines");
+        assert_eq!(self.usage, rebuilt.usage, "the principals of the transactions");
+        assert_eq!(self.byte_usage, rebuilt.byte_usage, "the principals of the staged bytes");
         assert_eq!(self.state_hash(), rebuilt.state_hash(), "the hash of the transactions");
 
         for (id, transaction) in self.transactions.range(..) {

@@ -18,3 +18,4 @@ pub(crate) mod retention_change;
 pub mod retention_rules;
 pub mod topic;
 pub mod topic_table;
+mod writer_bytes;

@@ -8,8 +8,8 @@ use sequor_protocol::{BatchLocation, Offset, RetentionRule, TopicId, TopicInfo, 
 use sequor_wal::Index;
 use serde::{Deserialize, Serialize};
 
-use super::{extent::Extent, retention_rules::RetentionRules};
-use crate::{cpu_cost, staging::table::Run, state_hash::StateHash};
+use super::{extent::Extent, retention_rules::RetentionRules, writer_bytes::WriterBytes};
+use crate::{cluster::ownership::PrincipalId, cpu_cost, staging::table::Run, state_hash::StateHash};
 
 /// Retention removes whole extents. An extent therefore covers at most the topic's age or size limit divided by this.
 /// The leader splits an extent that was written under a higher limit ([`SplitExtent`](crate::ops::SplitExtent)).
@@ -27,6 +27,9 @@ const REMOVED_EXTENTS_MAX: usize = 64;
 #[derive(Clone, Debug)]
 pub struct Topic {
     id: TopicId,
+    /// The principal that has created the topic.
+    pub(super) owner: PrincipalId,
+    pub(super) writer_bytes: WriterBytes,
     own_retention: TopicRetention,
     retention: TopicRetention,
     first_offset: Offset,
@@ -45,6 +48,7 @@ pub struct Topic {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct AppendedRun {
     pub(crate) run: Run,
+    pub(crate) writer: PrincipalId,
     pub(crate) log_offset: Offset,
     pub(crate) log_time_ms: u64,
     pub(crate) written_at_ms: u64,
@@ -54,6 +58,8 @@ pub(crate) struct AppendedRun {
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct EncodedTopic {
     id: TopicId,
+    owner: PrincipalId,
+    writer_bytes: WriterBytes,
     own_retention: TopicRetention,
     retention: TopicRetention,
     first_offset: Offset,
@@ -64,9 +70,16 @@ pub(super) struct EncodedTopic {
 }
 
 impl Topic {
-    pub(super) fn new(id: TopicId, own_retention: TopicRetention, retention: TopicRetention) -> Self {
+    pub(super) fn new(
+        id: TopicId,
+        owner: PrincipalId,
+        own_retention: TopicRetention,
+        retention: TopicRetention,
+    ) -> Self {
         Self {
             id,
+            owner,
+            writer_bytes: WriterBytes::default(),
             own_retention,
             retention,
             first_offset: Offset::default(),
@@ -261,7 +274,7 @@ impl Topic {
     }
 
     pub(super) fn append(&mut self, appended: AppendedRun, chain_bytes_max: u32) {
-        let AppendedRun { run, log_offset, log_time_ms, written_at_ms } = appended;
+        let AppendedRun { run, writer, log_offset, log_time_ms, written_at_ms } = appended;
         let end_topic_offset = self.end_offset.plus(run.record_count.into());
         let alone = Extent {
             first_topic_offset: self.end_offset,
@@ -276,6 +289,7 @@ impl Topic {
             chain: run.chain,
         };
 
+        self.writer_bytes.add(writer, alone.stored_bytes());
         let newest = self.remove_extent(self.end_offset);
         self.end_offset = end_topic_offset;
         self.insert_or_merge(newest, alone, chain_bytes_max);
@@ -360,7 +374,7 @@ impl Topic {
         inject_bug!(
             TopicOffsetReused,
             if self.newest_extent.is_none() {
-                *self = Self::new(self.id, self.own_retention, self.retention);
+                *self = Self::new(self.id, self.owner, self.own_retention, self.retention);
             }
         );
     }
@@ -412,6 +426,8 @@ impl Topic {
             last_removed_record_index,
             self.removed_end_log_offset.0,
             extents.0,
+            self.owner.0,
+            self.writer_bytes.state_hash().0,
         ])
     }
 
@@ -447,6 +463,8 @@ impl From<&Topic> for EncodedTopic {
         let Topic { id, retention, first_offset, end_offset, last_removed_record_index, .. } = *topic;
         Self {
             id,
+            owner: topic.owner,
+            writer_bytes: topic.writer_bytes.clone(),
             own_retention: topic.own_retention,
             retention,
             first_offset,
@@ -468,7 +486,8 @@ impl From<EncodedTopic> for Topic {
             end_offset,
             last_removed_record_index,
             removed_end_log_offset: encoded.removed_end_log_offset,
-            ..Self::new(id, encoded.own_retention, retention)
+            writer_bytes: encoded.writer_bytes,
+            ..Self::new(id, encoded.owner, encoded.own_retention, retention)
         };
         extents.into_iter().for_each(|extent| topic.insert_extent(extent));
         topic

@@ -18,8 +18,13 @@ use super::{
     removals::{EncodedRemovals, RemovalTable},
     retention_rules::RetentionRules,
     topic::{AppendedRun, EncodedTopic, Topic},
+    writer_bytes::WriterBytes,
 };
-use crate::{cpu_cost, state_hash::StateHash};
+use crate::{
+    cluster::ownership::{PrincipalId, UsageByOwner},
+    cpu_cost,
+    state_hash::StateHash,
+};
 
 /// Number of topics whose retention one operation resolves after a change of the rules.
 const RESOLVED_TOPICS_MAX: usize = 1024;
@@ -29,7 +34,7 @@ const RESOLVED_TOPICS_MAX: usize = 1024;
 /// Invariants:
 /// 1. No id is above `newest_id`, which never decreases. The unnamed topic exists.
 /// 2. `by_trim_deadline` has exactly the topics that have a trim deadline, and `first_log_offsets` those with records.
-/// 3. `topics_hash` and `stored_bytes` are the sums over all topics.
+/// 3. `topics_hash`, `stored_bytes`, `topic_usage` and `byte_usage` are the sums over all topics.
 /// 4. The parent of each subtopic exists, counts it, and has the same retention.
 /// 5. Each topic before `unresolved_from` has the retention that the rules give it. An outdated one removes nothing.
 #[derive(Clone, Debug, Default)]
@@ -41,6 +46,8 @@ pub struct TopicTable {
     newest_id: TopicId,
     topics_hash: StateHash,
     stored_bytes: u64,
+    topic_usage: UsageByOwner,
+    byte_usage: UsageByOwner,
     rules: Arc<RetentionRules>,
     rules_hash: StateHash,
     unresolved_from: Option<Arc<str>>,
@@ -59,8 +66,11 @@ pub(crate) struct TopicTableHeader {
 }
 
 /// What a topic contributes to the indexes and sums of the table. The default contributes nothing.
-#[derive(Clone, Copy, Default)]
+#[derive(Default)]
 struct IndexedFields {
+    /// `None` for the unnamed topic.
+    owner: Option<PrincipalId>,
+    writer_bytes: WriterBytes,
     hash: StateHash,
     stored_bytes: u64,
     trim_deadline_ms: Option<u64>,
@@ -70,6 +80,8 @@ struct IndexedFields {
 impl IndexedFields {
     fn new(name: &str, topic: &Topic) -> Self {
         Self {
+            owner: (name != UNNAMED_TOPIC).then_some(topic.owner),
+            writer_bytes: topic.writer_bytes.clone(),
             hash: StateHash::of_numbers([StateHash::of_bytes(name.as_bytes()).0, topic.state_hash().0]),
             stored_bytes: topic.stored_bytes(),
             trim_deadline_ms: topic.trim_deadline_ms(),
@@ -82,7 +94,12 @@ impl TopicTable {
     /// Creates a table with the unnamed topic, and with this default retention.
     pub(crate) fn new(default_retention: TopicRetention) -> Self {
         let mut table = Self::default();
-        let unnamed = Topic::new(TopicId::UNNAMED, TopicRetention::Inherited, TopicRetention::FOREVER);
+        let unnamed = Topic::new(
+            TopicId::UNNAMED,
+            PrincipalId::ADMINISTRATOR,
+            TopicRetention::Inherited,
+            TopicRetention::FOREVER,
+        );
         table.insert(UNNAMED_TOPIC.into(), unnamed);
         table.set_rule("", default_retention);
         table
@@ -146,6 +163,16 @@ impl TopicTable {
     #[must_use]
     pub fn stored_bytes(&self) -> u64 {
         self.stored_bytes
+    }
+
+    /// Returns the number of named topics, by the principal that has created them.
+    pub(crate) fn topic_usage(&self) -> &UsageByOwner {
+        &self.topic_usage
+    }
+
+    /// Returns the stored bytes of the retained batches, by the principal that has written them.
+    pub(crate) fn byte_usage(&self) -> &UsageByOwner {
+        &self.byte_usage
     }
 
     /// Returns the newest removal of each topic.
@@ -240,14 +267,17 @@ impl TopicTable {
     }
 
     /// Adds an empty topic with a name that no topic has.
-    pub(crate) fn create(&mut self, name: &str, retention: TopicRetention) {
+    pub(crate) fn create(&mut self, name: &str, retention: TopicRetention, owner: PrincipalId) {
         self.newest_id = self.next_id();
-        self.insert(name.into(), Topic::new(self.newest_id, retention, self.rules.resolve(name, retention)));
+        self.insert(
+            name.into(),
+            Topic::new(self.newest_id, owner, retention, self.rules.resolve(name, retention)),
+        );
     }
 
     fn insert(&mut self, name: Arc<str>, topic: Topic) {
         cpu_cost::charge_units(8);
-        self.reindex(&name, IndexedFields::default(), IndexedFields::new(&name, &topic));
+        self.reindex(&name, &IndexedFields::default(), &IndexedFields::new(&name, &topic));
         self.names_by_id.insert(topic.id(), Arc::clone(&name));
         if let Some((parent, _)) = name.split_once(SUBTOPIC_SEPARATOR) {
             self.update(parent, Topic::count_new_subtopic);
@@ -260,7 +290,7 @@ impl TopicTable {
         let Some((name, topic)) = self.by_name.remove_with_key(name) else { return };
         cpu_cost::charge_units(8);
         self.names_by_id.remove(&topic.id());
-        self.reindex(&name, IndexedFields::new(&name, &topic), IndexedFields::default());
+        self.reindex(&name, &IndexedFields::new(&name, &topic), &IndexedFields::default());
         inject_bug!(DeletionIsNoRemoval, return);
         if let Some(newest) = topic.newest_extent() {
             self.removals.record(&name, newest.end_log_offset);
@@ -278,6 +308,7 @@ impl TopicTable {
         let first_offset = topic.first_offset();
         let removed_end = topic.removed_end_log_offset();
         change(topic);
+        topic.writer_bytes.shrink_to(topic.stored_bytes());
 
         if topic.first_offset() != first_offset {
             self.removals.record(&name, topic.removed_end_log_offset());
@@ -287,10 +318,15 @@ impl TopicTable {
         self.last_removed_record_index =
             self.last_removed_record_index.max(topic.last_removed_record_index());
         let after = IndexedFields::new(&name, topic);
-        self.reindex(&name, before, after);
+        self.reindex(&name, &before, &after);
     }
 
-    fn reindex(&mut self, name: &Arc<str>, before: IndexedFields, after: IndexedFields) {
+    fn reindex(&mut self, name: &Arc<str>, before: &IndexedFields, after: &IndexedFields) {
+        if before.owner != after.owner {
+            before.owner.into_iter().for_each(|owner| self.topic_usage.subtract(owner, 1));
+            after.owner.into_iter().for_each(|owner| self.topic_usage.add(owner, 1));
+        }
+        after.writer_bytes.update_usage(&before.writer_bytes, &mut self.byte_usage);
         self.topics_hash -= before.hash;
         self.topics_hash += after.hash;
         self.stored_bytes = self.stored_bytes - before.stored_bytes + after.stored_bytes;
@@ -358,7 +394,7 @@ impl TopicTable {
     pub(crate) fn check_invariants(&self) {
         let mut expected = Self::default();
         for (name, topic) in &self.by_name {
-            expected.reindex(name, IndexedFields::default(), IndexedFields::new(name, topic));
+            expected.reindex(name, &IndexedFields::default(), &IndexedFields::new(name, topic));
             assert!(
                 topic.retention() == self.rules.resolve(name, topic.own_retention())
                     || self.unresolved_from.as_ref().is_some_and(|from| name >= from),
@@ -383,6 +419,8 @@ impl TopicTable {
         assert_eq!(self.first_log_offsets, expected.first_log_offsets, "the index of first offsets");
         assert_eq!(self.topics_hash, expected.topics_hash, "the hash of the topics");
         assert_eq!(self.stored_bytes, expected.stored_bytes, "the size of the topics");
+        assert_eq!(self.topic_usage, expected.topic_usage, "the owners of the topics");
+        assert_eq!(self.byte_usage, expected.byte_usage, "the writers of the topics");
         self.removals.check_invariants();
     }
 }

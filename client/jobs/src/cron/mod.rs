@@ -15,7 +15,6 @@
 mod cron_expr;
 mod history;
 pub(crate) mod keys;
-mod listing;
 mod rejections;
 mod schedule_definition;
 mod schedule_status;
@@ -25,8 +24,8 @@ mod scheduler;
 use std::{collections::BTreeMap, time::Duration};
 
 use sequor_client::{
-    CallError, Client, Compare, CompareOp, KeyRange, KeyValue, Kv, KvError, Lease, LockError, Op, RangeQuery,
-    Transaction, WatchQuery, Watcher,
+    CallError, Client, Compare, CompareOp, KeyRange, KeyValue, Kv, KvError, Lease, Listing, LockError, Op,
+    RangeQuery, Transaction, WatchQuery, Watcher,
     protocol::{Revision, SessionPurpose, limits::NAME_BYTES_MAX},
     stored::{DecodeError, StoredValue, is_valid_object_name},
 };
@@ -42,7 +41,6 @@ pub(crate) use self::scheduled_run::RunClaim;
 pub use self::{
     cron_expr::{CronExpr, CronExprError},
     history::{ScheduleHistoryEntry, ScheduledRunOutcome, SkipReason},
-    listing::Listing,
     rejections::DeclinedRunNotice,
     schedule_definition::{MissedRunPolicy, OverlappingRunPolicy, PauseReason, Schedule},
     schedule_status::{ScheduleHealth, ScheduleStatus},

@@ -199,7 +199,7 @@ impl ScheduleClient {
             runs.push(self.load_run(item, &schedules, &claims, read_revision).await)?;
         }
 
-        let incomplete = runs.undecodable_schedules();
+        let incomplete = runs.undecodable_names();
         runs.items.retain(|run| run.claimed_by.is_some() || !incomplete.contains(&run.schedule_name));
         Ok(runs)
     }

@@ -77,7 +77,7 @@ impl ScheduleClient {
         let scheduler = Scheduler { client: self, lock: Some(lock), now_ms };
         let schedules = self.read_schedules(None).await?;
         let pending = self.oldest_pending_runs().await?;
-        let incomplete = pending.undecodable_schedules();
+        let incomplete = pending.undecodable_names();
         let decode_errors = [schedules.decode_errors, pending.decode_errors].concat();
         let mut result = SchedulerTickResult { decode_errors, ..SchedulerTickResult::default() };
         for runs in pending.items.chunk_by(|one, other| one.schedule_name == other.schedule_name) {
@@ -142,7 +142,7 @@ impl ScheduleClient {
         timeout_ms: i64,
     ) -> Result<(), ScheduleError> {
         let listing = self.declined_runs(None).await?;
-        let incomplete = listing.undecodable_schedules();
+        let incomplete = listing.undecodable_names();
         let rejections = listing.items;
         if rejections.iter().all(|rejected| {
             rejected.is_worker_at_capacity || now_ms - rejected.first_declined_at_ms < timeout_ms

@@ -5,9 +5,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use sequor_client::{
-    Client, Compare, CompareOp, KeyRange, KvError, Op, RangeQuery, Transaction,
+    Client, Compare, CompareOp, KeyRange, KeyValue, KvError, Listing, Op, RangeQuery, Transaction,
     protocol::Revision,
-    stored::{KeyKind, StoredValue, kinds::LOCK_ENTRY},
+    stored::{DecodeError, KeyKind, StoredValue, kinds::LOCK_ENTRY},
 };
 use serde::{Deserialize, Serialize};
 
@@ -86,9 +86,8 @@ impl JobRunSummary {
 ///
 /// # Errors
 ///
-/// Returns [`KvError::Read`] if a read is rejected or times out, or if the client is closed. Returns
-/// [`KvError::Decode`] if a stored value cannot be decoded.
-pub async fn list_runs(client: &Client, job: Option<&str>) -> Result<Vec<JobRunSummary>, KvError> {
+/// Returns [`KvError::Read`] if a read is rejected or times out, or if the client is closed.
+pub async fn list_runs(client: &Client, job: Option<&str>) -> Result<Listing<JobRunSummary>, KvError> {
     let kv = client.kv();
     let read =
         |kind: KeyKind| kv.all(RangeQuery::new(job.map_or(kind.all_keys(), |job| kind.range_for_name(job))));
@@ -96,15 +95,14 @@ pub async fn list_runs(client: &Client, job: Option<&str>) -> Result<Vec<JobRunS
     let cancelled: BTreeSet<_> =
         read(CANCELLATION).await?.page.items.into_iter().map(|item| item.key).collect();
     let lock_prefix = job.map_or(NAMESPACE.lock_name(""), |job| lock_name(job, ""));
-    let holders: BTreeMap<_, _> =
-        client.locks().holders_with_prefix(&lock_prefix).await?.into_iter().collect();
+    let locks = client.locks().holders_with_prefix(&lock_prefix).await?;
+    let holders: BTreeMap<_, _> = locks.items.into_iter().collect();
 
-    let mut runs = Vec::new();
-    for item in &items {
+    let summarize = |item: &KeyValue| -> Result<_, DecodeError> {
         let (job, id) = parse_name_and_suffix(item)?;
         let record = JobRunRecord::decode(item)?;
         let holder = holders.get(&lock_name(job, id));
-        runs.push(JobRunSummary {
+        Ok(JobRunSummary {
             job: job.to_owned(),
             id: id.to_owned(),
             updated_at_ms: record.at_ms,
@@ -113,21 +111,23 @@ pub async fn list_runs(client: &Client, job: Option<&str>) -> Result<Vec<JobRunS
             last_worker: record.worker,
             is_cancelled: cancelled.contains(&CANCELLATION.key_with_suffix(job, id)),
             revision: item.modified,
-        });
-    }
-    runs.sort_unstable_by_key(|run| run.revision);
+        })
+    };
+    let mut runs: Listing<_> = items.iter().map(summarize).collect();
+    runs.items.sort_unstable_by_key(|run| run.revision);
+    runs.decode_errors.extend(locks.decode_errors);
     Ok(runs)
 }
 
 /// Purges the history and results of a job's complete runs, except for the `kept` most recent ones. The runs stay
-/// complete. Returns the number of runs purged.
+/// complete. A run that cannot be decoded is kept. Returns the number of runs purged.
 ///
 /// # Errors
 ///
 /// Returns a [`KvError`] if a request is rejected or times out, or if the client is closed. Some runs may have been
 /// purged; it is safe to retry.
 pub async fn purge_runs(client: &Client, job: &str, kept: usize) -> Result<u64, KvError> {
-    let mut complete = list_runs(client, Some(job)).await?;
+    let mut complete = list_runs(client, Some(job)).await?.items;
     complete.retain(|run| matches!(run.state, JobRunState::Complete { is_purged: false, .. }));
 
     let kv = client.kv();

@@ -75,11 +75,15 @@ async fn sweep_prefix(kv: &Kv, prefix: &str, name: &str, now_ms: i64) -> Result<
 
     let mut earliest_ms = i64::MAX;
     for item in items {
-        let Timestamp(expiry_ms) = Timestamp::decode(&item)?;
-        earliest_ms = earliest_ms.min(expiry_ms);
+        // An undecodable task is kept, and `sequor check` reports it.
+        let Ok(Timestamp(expiry_ms)) = Timestamp::decode(&item) else { continue };
         if expiry_ms <= now_ms {
-            delete_expired(kv, &item).await?;
+            match delete_expired(kv, &item).await {
+                Err(KvError::Decode(_)) => continue,
+                deleted => deleted?,
+            }
         }
+        earliest_ms = earliest_ms.min(expiry_ms);
     }
     Ok(earliest_ms)
 }

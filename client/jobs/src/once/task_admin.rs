@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 
 use futures_util::future::try_join_all;
 use sequor_client::{
-    Client, KeyValue, Kv, KvError, RangeQuery, Transaction,
-    stored::{KeyKind, is_valid_object_name},
+    Client, KeyValue, Kv, KvError, Listing, RangeQuery, Transaction,
+    stored::{DecodeError, KeyKind, is_valid_object_name},
 };
 
 use super::{
@@ -25,7 +25,7 @@ const DELETES_IN_FLIGHT_MAX: u32 = 256;
 pub struct DeletedTasks {
     /// Number of tasks that were deleted.
     pub deleted: u64,
-    /// Number of tasks that were kept, because they are running or their outcome is unknown.
+    /// Number of tasks that were kept, because they are running, have an unknown outcome, or cannot be decoded.
     pub kept_count: u64,
 }
 
@@ -55,7 +55,7 @@ impl RunOnceBuilder {
     }
 
     /// Deletes the task and its result, so that the next call runs its work as a new task. It uses only the name of
-    /// this builder.
+    /// this builder. A task that cannot be decoded is deleted too, unless a client holds its lock.
     ///
     /// # Errors
     ///
@@ -64,7 +64,10 @@ impl RunOnceBuilder {
     /// - [`TaskUpdateError::Unknown`] if the task's outcome is unknown. Resolve it first.
     /// - [`TaskUpdateError::Kv`] if a request fails.
     pub async fn delete(&self) -> Result<(), TaskUpdateError> {
-        let task = self.read_idle_task().await?;
+        let task = match self.read_idle_task().await {
+            Err(TaskUpdateError::Kv(KvError::Decode(_))) => return self.delete_undecodable().await,
+            task => task?,
+        };
         let record =
             task.record.ok_or_else(|| TaskUpdateError::NotFound(self.options.display_name.clone()))?;
         if record.is_running_or_unknown() {
@@ -73,6 +76,16 @@ impl RunOnceBuilder {
 
         let is_deleted = self.task_store().replace_if_unchanged(task.revision, None).await?;
         if is_deleted { Ok(()) } else { Err(TaskUpdateError::Running(self.options.display_name.clone())) }
+    }
+
+    async fn delete_undecodable(&self) -> Result<(), TaskUpdateError> {
+        let store = self.task_store();
+        let name = || self.options.display_name.clone();
+        let item = store.kv.get(store.key(TASKS.record_kind)).await?;
+        let item = item.ok_or_else(|| TaskUpdateError::NotFound(name()))?;
+        let is_idle = self.client.locks().holders(&self.lock_name()).await?.is_empty();
+        let is_deleted = is_idle && store.replace_if_unchanged(item.modified, None).await?;
+        if is_deleted { Ok(()) } else { Err(TaskUpdateError::Running(name())) }
     }
 
     /// Reads a task whose work is not running.
@@ -96,12 +109,11 @@ impl RunOnceBuilder {
 ///
 /// # Errors
 ///
-/// Returns [`KvError::Read`] if a read is rejected or times out, or if the client is closed. Returns
-/// [`KvError::Decode`] if a task cannot be decoded.
-pub async fn list_tasks(client: &Client, prefix: &str) -> Result<Vec<TaskSummary>, KvError> {
+/// Returns [`KvError::Read`] if a read is rejected or times out, or if the client is closed.
+pub async fn list_tasks(client: &Client, prefix: &str) -> Result<Listing<TaskSummary>, KvError> {
     let mut tasks = read_task_summaries(client, TASKS.record_kind, prefix).await?;
     let now_ms = client.time_ms().await?;
-    tasks.retain(|task| task.expires_ms.is_none_or(|expires_ms| now_ms < expires_ms));
+    tasks.items.retain(|task| task.expires_ms.is_none_or(|expires_ms| now_ms < expires_ms));
     Ok(tasks)
 }
 
@@ -111,9 +123,9 @@ pub async fn list_tasks(client: &Client, prefix: &str) -> Result<Vec<TaskSummary
 /// # Errors
 ///
 /// Fails under the same conditions as [`list_tasks`].
-pub async fn unknown_tasks(client: &Client, prefix: &str) -> Result<Vec<TaskSummary>, KvError> {
+pub async fn unknown_tasks(client: &Client, prefix: &str) -> Result<Listing<TaskSummary>, KvError> {
     let mut tasks = read_task_summaries(client, OPEN_TASK, prefix).await?;
-    tasks.retain(|task| matches!(task.state, TaskState::Unknown(_)));
+    tasks.items.retain(|task| matches!(task.state, TaskState::Unknown(_)));
     Ok(tasks)
 }
 
@@ -121,24 +133,26 @@ async fn read_task_summaries(
     client: &Client,
     kind: KeyKind,
     prefix: &str,
-) -> Result<Vec<TaskSummary>, KvError> {
+) -> Result<Listing<TaskSummary>, KvError> {
     let kv = client.kv();
     let items = kv.all(RangeQuery::new(kind.range_for_name_prefix(prefix))).await?.page.items;
     if items.is_empty() {
-        return Ok(Vec::new());
+        return Ok(Listing::default());
     }
 
     let holders = client.locks().holders_with_prefix(&NAMESPACE.lock_name(prefix)).await?;
-    let tokens: BTreeSet<_> = holders.iter().filter_map(|(_, holder)| Some(holder.token?.0)).collect();
+    let tokens: BTreeSet<_> = holders.items.iter().filter_map(|(_, holder)| Some(holder.token?.0)).collect();
     // A task that has ended between the two reads has no lock either, but its worker is not lost.
     let open = kv.all(RangeQuery::new(OPEN_TASK.range_for_name_prefix(prefix)).keys_only()).await?.page.items;
     let still_open: BTreeSet<_> = open.iter().map(|item| item.modified).collect();
-    let summary = |item: &KeyValue| {
+    let summary = |item: &KeyValue| -> Result<_, DecodeError> {
         let record = TaskRecord::from_item(item)?;
         let has_worker = tokens.contains(&record.token) || !still_open.contains(&item.modified);
         Ok(record.into_summary(parse_name_and_suffix(item)?.0, item.modified, has_worker))
     };
-    items.iter().map(summary).collect()
+    let mut tasks: Listing<_> = items.iter().map(summary).collect();
+    tasks.decode_errors.extend(holders.decode_errors);
+    Ok(tasks)
 }
 
 /// Deletes the tasks whose names start with `prefix`, except those that are running or have an unknown outcome. The
@@ -173,7 +187,9 @@ pub async fn delete_tasks(client: &Client, prefix: &str) -> Result<DeletedTasks,
 }
 
 async fn delete_if_outcome_known(kv: Kv, item: KeyValue) -> Result<bool, KvError> {
-    let store = task_store(kv, parse_name_and_suffix(&item)?.0);
-    Ok(!TaskRecord::from_item(&item)?.is_running_or_unknown()
-        && store.replace_if_unchanged(item.modified, None).await?)
+    let (Ok((name, _)), Ok(record)) = (parse_name_and_suffix(&item), TaskRecord::from_item(&item)) else {
+        return Ok(false);
+    };
+    let store = task_store(kv, name);
+    Ok(!record.is_running_or_unknown() && store.replace_if_unchanged(item.modified, None).await?)
 }

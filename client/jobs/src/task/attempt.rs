@@ -393,7 +393,12 @@ impl TaskAttempt {
         let name = self.options.display_name.clone();
         let state = StoredState::Done(stored);
         let recorded = match self.record_outcome(&state, &bytes).await {
-            Err(error) if matches!(error.rejection(), Some(Rejection::StorageQuotaExceeded { .. })) => {
+            Err(error)
+                if matches!(
+                    error.rejection(),
+                    Some(Rejection::StorageQuotaExceeded { .. } | Rejection::ShareExceeded { .. })
+                ) =>
+            {
                 tracing::warn!(name, %error, "the result of this work is not stored");
                 self.record_outcome(&state, &[]).await
             }

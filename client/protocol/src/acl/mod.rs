@@ -3,6 +3,7 @@
 //! A client is identified by the common name in its certificate. Its rules are stored as keys.
 
 pub mod any_kind;
+mod object_permissions;
 mod permission;
 mod quota;
 mod rule;

@@ -1,13 +1,13 @@
 //! The permissions that ACL rules grant, and that requests require.
 
-use crate::{KeyRange, parent_or_own_name};
+use crate::{FenceScope, KeyRange, parent_or_own_name};
 
 /// A single permission that an ACL rule grants.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum AclPermission {
     /// All permissions.
     Everything,
-    /// Permission to list producers and leases.
+    /// Permission to list and look up producers, topics, fences and leases.
     ReadState,
     /// Permission to compact the old versions of all keys.
     Compact,
@@ -15,9 +15,9 @@ pub enum AclPermission {
     Backup,
     /// Permission to read all records.
     ReadLog,
-    /// Permission to append records as an anonymous producer.
+    /// Permission to append records without a topic.
     AppendLog,
-    /// Permission to write as these producers.
+    /// Permission to use these producers. It does not include a permission to append records.
     Producers(NamePattern),
     /// Permission to read, append to or manage these topics.
     Topics(TopicAccess, NamePattern),
@@ -28,6 +28,11 @@ pub enum AclPermission {
         /// Whether the client may also write the keys.
         write: bool,
     },
+    /// Permission to change the definitions of the objects with these keys, and to delete the objects. The keys are in
+    /// [`any_kind`](super::any_kind) form.
+    ManageObjects(KeyRange),
+    /// Permission to set and remove the fences within this scope, and to use their fencing tokens.
+    Fence(FenceScope),
     /// Permission to act on behalf of these clients.
     Impersonate(NamePattern),
 }
@@ -49,6 +54,13 @@ impl AclPermission {
             (Self::Keys { keys, write }, Self::Keys { keys: others, write: wanted }) => {
                 (*write || !wanted) && keys.contains_all(others)
             }
+            (Self::ManageObjects(keys), Self::ManageObjects(others)) => keys.contains_all(others),
+            (Self::Fence(scope), Self::Fence(other)) => match (scope, other) {
+                (FenceScope::Prefix(prefix), FenceScope::Prefix(other)) => other.starts_with(prefix),
+                (FenceScope::Producer(names), FenceScope::Producer(other))
+                | (FenceScope::Topic(names), FenceScope::Topic(other)) => pattern_contains(names, other),
+                _ => scope == other,
+            },
             _ => self == other,
         }
     }
@@ -87,9 +99,13 @@ impl From<&str> for NamePattern {
     }
 }
 
+fn pattern_contains(pattern: &str, other: &str) -> bool {
+    pattern.strip_suffix('*').map_or(pattern == other, |prefix| other.starts_with(prefix))
+}
+
 impl NamePattern {
     fn contains_all(&self, others: &Self) -> bool {
-        self.0.strip_suffix('*').map_or(self == others, |prefix| others.0.starts_with(prefix))
+        pattern_contains(&self.0, &others.0)
     }
 
     /// Returns this pattern, and for an exact name also the pattern of the names below it.

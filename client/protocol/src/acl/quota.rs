@@ -13,10 +13,13 @@ pub enum QuotaKind {
     Leases,
     /// Bytes of all keys that the client may write, with their values.
     Keys,
+    /// Stored bytes of the retained and the staged records that the client has written.
+    Records,
 }
 
 impl QuotaKind {
-    const ALL: [Self; 5] = [Self::Connections, Self::Requests, Self::Bytes, Self::Leases, Self::Keys];
+    const ALL: [Self; 6] =
+        [Self::Connections, Self::Requests, Self::Bytes, Self::Leases, Self::Keys, Self::Records];
 
     pub(super) fn keyword(self) -> &'static str {
         match self {
@@ -25,6 +28,7 @@ impl QuotaKind {
             Self::Bytes => "bytes",
             Self::Leases => "leases",
             Self::Keys => "keys",
+            Self::Records => "records",
         }
     }
 
@@ -32,7 +36,7 @@ impl QuotaKind {
     fn rate_suffix(self) -> &'static str {
         match self {
             Self::Requests | Self::Bytes => "/s",
-            Self::Connections | Self::Leases | Self::Keys => "",
+            Self::Connections | Self::Leases | Self::Keys | Self::Records => "",
         }
     }
 
@@ -41,8 +45,8 @@ impl QuotaKind {
         match self {
             Self::Connections | Self::Requests | Self::Leases => &[("", 1)],
             Self::Bytes => &[("GB", 1_000_000_000), ("MB", 1_000_000), ("kB", 1000), ("", 1)],
-            // Always print a byte unit, or the size would look like a number of keys.
-            Self::Keys => &[("GB", 1_000_000_000), ("MB", 1_000_000), ("kB", 1000), ("B", 1)],
+            // Always print a byte unit, or the size would look like a number of keys or records.
+            Self::Keys | Self::Records => &[("GB", 1_000_000_000), ("MB", 1_000_000), ("kB", 1000), ("B", 1)],
         }
     }
 

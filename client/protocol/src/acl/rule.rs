@@ -5,30 +5,24 @@ use std::{fmt, str::FromStr};
 use bytes::Bytes;
 use thiserror::Error;
 
-use super::{AclPermission, NamePattern, QuotaKind, TopicAccess};
+use super::{
+    AclPermission, NamePattern, QuotaKind, TopicAccess,
+    object_permissions::{
+        SHARED_NAMESPACES, fence_permissions, is_one_of, manage_permissions, read_permission,
+        use_permissions, write_permission,
+    },
+};
 use crate::{
-    KeyRange, parent_or_own_name,
+    FenceScope, KeyRange, parent_or_own_name,
     stored::{GROUP_PRODUCER_PREFIX, Namespace, is_valid_namespace_or_kind, kinds},
 };
 
 /// The first words of the rules that are not about a namespace.
-const KEYWORDS: [&str; 10] = [
-    "admin",
-    "append",
-    "backup",
-    "compact",
-    "impersonate",
-    "limit",
-    "manage",
-    "read",
-    "topic-group",
-    "write",
-];
+const KEYWORDS: [&str; 9] =
+    ["admin", "append", "backup", "compact", "impersonate", "limit", "manage", "read", "write"];
 /// The namespaces that no rule can name.
 const PROTECTED_NAMESPACES: [Namespace; 5] =
     [Namespace::ACL, Namespace::AUDIT, Namespace::FENCE, Namespace::HEALTH, Namespace::RECOVERY];
-/// The namespaces in which the objects of other namespaces have keys, under the name `@NAMESPACE/NAME`.
-const SHARED_NAMESPACES: [Namespace; 2] = [Namespace::LOCK, Namespace::HEALTH];
 
 /// One ACL rule: a permission or a quota of a client.
 ///
@@ -39,7 +33,7 @@ const SHARED_NAMESPACES: [Namespace; 2] = [Namespace::LOCK, Namespace::HEALTH];
 pub enum AclRule {
     /// Allows everything.
     Admin,
-    /// Allows listing producers, leases, topics and ACL rules, and reading all reserved keys.
+    /// Allows listing producers, leases, fences, topics and ACL rules, and reading all reserved keys.
     ReadState,
     /// Allows compacting the old versions of all keys.
     Compact,
@@ -47,9 +41,9 @@ pub enum AclRule {
     Backup,
     /// Allows reading all records.
     ReadLog,
-    /// Allows appending records as an anonymous producer.
+    /// Allows appending records without a topic.
     AppendLog,
-    /// Allows writing as these producers.
+    /// Allows opening, fencing and retiring these producers. Their records need a rule for their topic as well.
     Append(NamePattern),
     /// Allows reading the keys with this prefix.
     Read(String),
@@ -63,10 +57,18 @@ pub enum AclRule {
         /// The names of the objects.
         names: NamePattern,
     },
+    /// Allows using objects of a namespace, and also changing their definitions and deleting them.
+    Manage {
+        /// The name of a [`Namespace`].
+        namespace: String,
+        /// The names of the objects.
+        names: NamePattern,
+    },
     /// Allows reading, appending to or managing these topics.
     Topic(TopicAccess, NamePattern),
-    /// Allows using these consumer groups. Unlike a `group` rule, it does not allow reading the log.
-    TopicGroup(NamePattern),
+    /// Allows setting and removing the fence on a scope, and writing with any holder's fencing token. The name of a
+    /// topic or producer can end with `*`, and a key prefix covers all longer prefixes.
+    Fence(FenceScope),
     /// Allows acting on behalf of these clients.
     Impersonate(NamePattern),
     /// Sets a quota. It grants no permission.
@@ -78,9 +80,9 @@ pub enum AclRule {
 #[error(
     "`{0}` is not a valid ACL rule. Rules are `admin`, `read state`, `read log`, `append log`, `append \
      producer:NAME`, `read topic:NAME`, `append topic:NAME`, `manage topic:NAME`, `read keys:PREFIX`, `write \
-     keys:PREFIX`, `compact`, `backup`, `topic-group NAME`, `impersonate NAME`, and a namespace with a name, such as \
-     `lock NAME`, `group NAME` or `ids NAME`. Quotas are `limit requests:N/s`, \
-     `limit bytes:NMB/s`, `limit connections:N`, `limit leases:N` and `limit keys:NMB`"
+     keys:PREFIX`, `fence SCOPE`, `compact`, `backup`, `impersonate NAME`, and a namespace with a name, such as \
+     `lock NAME`, `group NAME` or `manage ids NAME`. Quotas are `limit requests:N/s`, \
+     `limit bytes:NMB/s`, `limit connections:N`, `limit leases:N`, `limit keys:NMB` and `limit records:NGB`"
 )]
 pub struct ParseAclRuleError(String);
 
@@ -89,6 +91,12 @@ impl AclRule {
     #[must_use]
     pub fn for_objects(namespace: Namespace, names: &str) -> Self {
         Self::Use { namespace: namespace.as_str().to_owned(), names: names.into() }
+    }
+
+    /// Returns the rule that allows managing these objects of a namespace.
+    #[must_use]
+    pub fn for_managing(namespace: Namespace, names: &str) -> Self {
+        Self::Manage { namespace: namespace.as_str().to_owned(), names: names.into() }
     }
 
     /// Returns the permissions that this rule grants.
@@ -117,23 +125,9 @@ impl AclRule {
                 ]
             }
             Self::Topic(access, names) => vec![AclPermission::Topics(*access, names.clone())],
-            Self::TopicGroup(names) => group_permissions(names),
-            Self::Use { namespace, names } if namespace == Namespace::GROUP.as_str() => {
-                [group_permissions(names), vec![AclPermission::ReadLog]].concat()
-            }
-            // The internal locks, whose names start with `@`, belong to other namespaces. They can only be listed.
-            Self::Use { namespace, names } if namespace == Namespace::LOCK.as_str() && names.0 == "*" => {
-                let bound = |rest| format!("\0{namespace}\0{rest}");
-                vec![
-                    read_permission(names.keys_in_namespace(namespace)),
-                    write_permission(KeyRange::between(bound("\0"), bound("\0@"))),
-                    write_permission(KeyRange::between(bound("\0A"), bound("\x01"))),
-                ]
-            }
-            Self::Use { namespace, names } if is_one_of(namespace, &[Namespace::LOCK, Namespace::IDS]) => {
-                vec![write_permission(names.keys_in_namespace(namespace))]
-            }
-            Self::Use { namespace, names } => object_permissions(namespace, names),
+            Self::Use { namespace, names } => use_permissions(namespace, names),
+            Self::Manage { namespace, names } => manage_permissions(namespace, names),
+            Self::Fence(scope) => fence_permissions(scope),
             Self::Limit(..) => Vec::new(),
         }
     }
@@ -156,6 +150,11 @@ impl AclRule {
             AclPermission::Topics(access, names) => Self::Topic(*access, parent_or_own_name(&names.0).into()),
             AclPermission::Impersonate(names) => Self::Impersonate(names.clone()),
             AclPermission::Keys { keys, write } => Self::for_keys(keys, *write),
+            AclPermission::ManageObjects(keys) => match Self::for_keys(keys, true) {
+                Self::Use { namespace, names } => Self::Manage { namespace, names },
+                _ => Self::Admin,
+            },
+            AclPermission::Fence(scope) => Self::Fence(scope.clone()),
         }
     }
 
@@ -211,41 +210,6 @@ impl AclRule {
     }
 }
 
-fn read_permission(keys: KeyRange) -> AclPermission {
-    AclPermission::Keys { keys, write: false }
-}
-
-fn write_permission(keys: KeyRange) -> AclPermission {
-    AclPermission::Keys { keys, write: true }
-}
-
-/// Returns the permissions on the keys, internal locks and health reports of these objects and their descendants.
-fn object_permissions(namespace: &str, names: &NamePattern) -> Vec<AclPermission> {
-    let mut permissions = Vec::new();
-    for names in names.with_descendants() {
-        let qualified = NamePattern(format!("@{namespace}/{}", names.0));
-        permissions.push(write_permission(names.keys_in_namespace(namespace)));
-        permissions.extend(
-            SHARED_NAMESPACES.map(|shared| write_permission(qualified.keys_in_namespace(shared.as_str()))),
-        );
-    }
-    permissions
-}
-
-/// Returns the permissions on these consumer groups, their partitions, and the producers of their results.
-fn group_permissions(names: &NamePattern) -> Vec<AclPermission> {
-    let producers =
-        names.with_descendants().map(|names| NamePattern(format!("{GROUP_PRODUCER_PREFIX}{}", names.0)));
-
-    let mut permissions = object_permissions(Namespace::GROUP.as_str(), names);
-    permissions.extend(producers.map(AclPermission::Producers));
-    permissions
-}
-
-fn is_one_of(namespace: &str, candidates: &[Namespace]) -> bool {
-    candidates.iter().any(|candidate| candidate.as_str() == namespace)
-}
-
 /// Returns whether `NAMESPACE NAME` is a rule.
 fn is_grantable_namespace(namespace: &str) -> bool {
     is_valid_namespace_or_kind(namespace)
@@ -268,7 +232,8 @@ impl fmt::Display for AclRule {
             Self::Use { namespace, names: NamePattern(names) } => write!(f, "{namespace} {names}"),
             Self::Impersonate(NamePattern(names)) => write!(f, "impersonate {names}"),
             Self::Topic(access, NamePattern(names)) => write!(f, "{} topic:{names}", access.keyword()),
-            Self::TopicGroup(NamePattern(names)) => write!(f, "topic-group {names}"),
+            Self::Manage { namespace, names: NamePattern(names) } => write!(f, "manage {namespace} {names}"),
+            Self::Fence(scope) => write!(f, "fence {}", scope.qualified_name()),
             Self::Limit(quota, max) => f.write_str(&quota.format(*max)),
         }
     }
@@ -299,7 +264,18 @@ impl FromStr for AclRule {
             {
                 Self::Topic(access, names(name)?)
             }
-            ("topic-group", _) => Self::TopicGroup(names(on)?),
+            ("manage", _) => match on.split_once(' ') {
+                Some((namespace, name)) if is_grantable_namespace(namespace) => {
+                    Self::Manage { namespace: namespace.to_owned(), names: names(name)? }
+                }
+                _ => return Err(invalid()),
+            },
+            ("fence", ("log", "")) => Self::Fence(FenceScope::Log),
+            ("fence", ("keys", prefix)) if !prefix.contains('\0') => {
+                Self::Fence(FenceScope::Prefix(prefix.to_owned().into()))
+            }
+            ("fence", ("producer", name)) => Self::Fence(FenceScope::Producer(names(name)?.0)),
+            ("fence", ("topic", name)) => Self::Fence(FenceScope::Topic(names(name)?.0)),
             ("impersonate", _) => Self::Impersonate(names(on)?),
             ("limit", (keyword, max)) => QuotaKind::parse(keyword, max)
                 .map(|(quota, max)| Self::Limit(quota, max))
@@ -319,7 +295,13 @@ mod tests {
 
     const BILLING: Namespace = Namespace::new("example.billing");
 
-    const RULES: [&str; 19] = [
+    const RULES: &[&str] = &[
+        "manage group billing",
+        "manage example.billing eu:1",
+        "fence log",
+        "fence keys:",
+        "fence producer:import/*",
+        "fence topic:orders",
         "backup",
         "admin",
         "read state",
@@ -343,7 +325,7 @@ mod tests {
 
     #[test]
     fn rule_round_trips_through_text_and_key() {
-        for text in RULES {
+        for &text in RULES {
             let rule: AclRule = text.parse().unwrap();
             assert_eq!(rule.to_string(), text);
             assert_eq!(AclRule::from_key(&rule.storage_key("billing")), Some(("billing", rule)));
@@ -358,6 +340,9 @@ mod tests {
             "admin all",
             "acl a",
             "audit *",
+            "manage acl a",
+            "manage group",
+            "fence *",
             "Lock a",
         ]
         .into_iter()
@@ -419,7 +404,7 @@ mod tests {
 
     #[test]
     fn only_an_administrator_may_write_rules() {
-        for rule in RULES.into_iter().chain(["write keys:", "impersonate *"]) {
+        for rule in RULES.iter().copied().chain(["write keys:", "impersonate *"]) {
             assert_eq!(may_write(rule, kinds::ACL_RULE.range_for_name("shop-eu")), rule == "admin", "{rule}");
         }
     }
@@ -431,6 +416,18 @@ mod tests {
         };
         assert!(covers("a", "a") && covers("a/*", "a/b") && covers("*", "a") && covers("a/*", "a/b*"));
         assert!(!covers("a", "ab") && !covers("a/*", "a") && !covers("a/b*", "a/*") && !covers("a", "a*"));
+    }
+
+    #[test]
+    fn fence_rule_covers_only_scopes_within_its_own() {
+        let covers = |granted: &str, wanted: &str| {
+            let permission =
+                |scope| format!("fence {scope}").parse::<AclRule>().unwrap().permissions().remove(0);
+            permission(granted).implies(&permission(wanted))
+        };
+        assert!(covers("keys:a/", "keys:a/b") && covers("topic:a/*", "topic:a/b") && covers("log", "log"));
+        assert!(!covers("keys:a/", "keys:a") && !covers("topic:a", "topic:ab") && !covers("keys:", "log"));
+        assert!(!covers("topic:a", "producer:a"));
     }
 
     #[test]
@@ -457,6 +454,7 @@ mod tests {
             (AclPermission::Producers("consumer/billing".into()), "group billing"),
             (write_permission(kinds::ACL_RULE.range_for_name("shop")), "admin"),
             (read_permission(kinds::AUDIT_ENTRY.all_keys()), "read state"),
+            (AclPermission::ManageObjects(invoice.range_for_name("eu")), "manage example.billing eu"),
         ] {
             assert_eq!(AclRule::for_permission(&permission).to_string(), rule);
         }

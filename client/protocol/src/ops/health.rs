@@ -12,7 +12,8 @@ pub struct BrokerHealth {
     pub readiness: BrokerReadiness,
     /// The space on the disk that holds the log. `None` if the system does not report it.
     pub disk_space: Option<DiskSpace>,
-    /// The certificates that the broker uses.
+    /// The certificates that the broker uses, and then those of its clients that expire first. There are at most
+    /// [`STATUS_CERTIFICATES_MAX`](crate::limits::STATUS_CERTIFICATES_MAX).
     pub certificates: Vec<CertificateExpiry>,
     /// The usage of each cluster limit, as known to this broker. Of the storage quotas, it includes only the [fullest
     /// ones](crate::limits::STATUS_QUOTAS_MAX). The metrics have all of them.
@@ -286,7 +287,7 @@ pub struct DiskSpace {
 }
 
 /// The kind and expiry time of a certificate.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CertificateExpiry {
     /// The kind of certificate.
     pub kind: CertificateKind,
@@ -294,8 +295,8 @@ pub struct CertificateExpiry {
     pub expires: u64,
 }
 
-/// The kinds of certificates that a broker uses.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+/// The kinds of certificates that a broker depends on.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum CertificateKind {
     /// The broker's own certificate.
     Broker,
@@ -306,4 +307,6 @@ pub enum CertificateKind {
     /// The broker's certificate files were replaced by unusable ones. The broker keeps using the old certificates, but
     /// would fail to restart. This kind is always reported as expired.
     UnusableFiles,
+    /// The certificate of the client with this name, which is connected or was connected in the last 25 hours.
+    Client(String),
 }

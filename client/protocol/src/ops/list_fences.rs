@@ -5,13 +5,21 @@ use serde::{Deserialize, Serialize};
 use super::Rpc;
 use crate::{FenceScope, LeaseId, Rejection, StreamKind, Token};
 
-/// Requests a page of the fences with their fencing tokens.
+/// Requests a page of the fences with their fencing tokens. To look up one scope, request a page of one.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ListFencesRequest {
     /// The first scope to list, or `None` to start at the beginning.
     pub from: Option<FenceScope>,
     /// Maximum number of fences. The response may have fewer, and has a cursor for the next page.
     pub limit: u32,
+}
+
+impl ListFencesRequest {
+    /// Returns the requested scope, if this is a lookup. Its response has no other fence.
+    #[must_use]
+    pub fn wanted_scope(&self) -> Option<&FenceScope> {
+        self.from.as_ref().filter(|_| self.limit == 1)
+    }
 }
 
 /// A page of the fences, ordered by scope.

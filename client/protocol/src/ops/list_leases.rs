@@ -23,6 +23,12 @@ pub struct ListLeasesRequest {
 }
 
 impl ListLeasesRequest {
+    /// Returns the requested session, if this is a lookup. Its response has no other session.
+    #[must_use]
+    pub fn wanted_session(&self) -> Option<ProducerId> {
+        (self.limit == 1 && self.from != ProducerId(0)).then_some(self.from)
+    }
+
     /// Requests one session, with its keys starting at `keys_from`.
     #[must_use]
     pub fn for_session(session: ProducerId, keys_from: Bytes) -> Self {

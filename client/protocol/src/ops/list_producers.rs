@@ -14,6 +14,14 @@ pub struct ListProducersRequest {
     pub limit: u32,
 }
 
+impl ListProducersRequest {
+    /// Returns the requested name, if this is a lookup. Its response has no other producer.
+    #[must_use]
+    pub fn wanted_name(&self) -> Option<&str> {
+        (self.limit == 1 && !self.from.is_empty()).then_some(&self.from)
+    }
+}
+
 impl Rpc for ListProducersRequest {
     const STREAM: StreamKind = StreamKind::Requests;
 

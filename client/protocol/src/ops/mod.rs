@@ -32,6 +32,7 @@ mod preview_retention;
 mod query_or_abort_sequence;
 mod raise_feature_level;
 mod range;
+mod release_resources;
 mod retire_producer;
 mod revoke_session;
 mod set_retention_rule;
@@ -81,6 +82,7 @@ pub use preview_retention::{
 pub use query_or_abort_sequence::{ResolveRequest, SequenceOutcome};
 pub use raise_feature_level::{FeatureLevelError, RaiseFeatureLevelRequest};
 pub use range::{RangeRequest, RangeResult};
+pub use release_resources::{ReleaseCursor, ReleaseRequest, ReleaseResponse};
 pub use retire_producer::{RetireRequest, RetireResponse};
 pub use revoke_session::RevokeRequest;
 use serde::{Serialize, de::DeserializeOwned};
@@ -339,6 +341,7 @@ ops! {
     0x002c SetRetentionRule(SetRetentionRuleRequest) => (),
     0x002d ListRetentionRules(ListRetentionRulesRequest) => Vec<RetentionRule>,
     0x002e PreviewRetention(PreviewRetentionRequest) => PreviewRetentionResponse,
+    0x002f Release(ReleaseRequest) => ReleaseResponse,
 }
 
 impl Response {

@@ -16,6 +16,9 @@ pub struct RetireRequest {
     /// Whether to delete the name from the producer table too. Opening it later creates a new producer that starts at
     /// sequence number 0.
     pub delete: bool,
+    /// If set, the request is rejected with [`Rejection::SequenceGap`] unless this is the producer's next sequence
+    /// number. So a caller that has found the producer idle cannot delete it after a newer batch.
+    pub if_next: Option<Sequence>,
 }
 
 impl Rpc for RetireRequest {

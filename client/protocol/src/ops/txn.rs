@@ -13,7 +13,7 @@ use crate::{
     kv::check_key,
     limits::{STAGED_OPS_MAX, TRANSACTION_BATCHES_MAX, check_limit},
     staging::check_transaction_timeout,
-    stored::kinds,
+    stored::{Namespace, kinds},
 };
 
 /// Evaluates compares, then executes one of two branches atomically, in a single log entry.
@@ -371,10 +371,12 @@ impl TxnBranch {
         let mut written = BTreeSet::new();
         for op in &self.ops {
             match op {
-                Op::Put { key, .. } | Op::Add { key, .. } if kinds::AUDIT_ENTRY.contains(key) => {
+                Op::Put { key, .. } | Op::Add { key, .. }
+                    if kinds::AUDIT_ENTRY.contains(key) || kinds::CLIENT_AUDIT_ENTRY.contains(key) =>
+                {
                     return Err(Rejection::Malformed { what: InvalidRequestPart::Audit });
                 }
-                Op::Delete { keys, .. } if keys.intersection(&kinds::AUDIT_ENTRY.all_keys()).is_some() => {
+                Op::Delete { keys, .. } if keys.intersection(&Namespace::AUDIT.all_keys()).is_some() => {
                     return Err(Rejection::Malformed { what: InvalidRequestPart::Audit });
                 }
                 Op::Put { key, .. } | Op::Add { key, .. } => {
@@ -400,8 +402,9 @@ impl TxnBranch {
             }
         }
 
-        let has_fence_op = self.ops.iter().any(|op| matches!(op, Op::Fence { .. } | Op::Unfence(_)));
-        if has_fence_op && written.is_empty() {
+        // The fencing token is the revision that the transaction creates.
+        let sets_fence = self.ops.iter().any(|op| matches!(op, Op::Fence { .. }));
+        if sets_fence && written.is_empty() {
             return Err(Rejection::Malformed { what: InvalidRequestPart::Fence });
         }
 

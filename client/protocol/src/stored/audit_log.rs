@@ -1,8 +1,11 @@
 //! The audit log. It records which client changed ACLs, members or definitions, or deleted something permanently.
 //!
 //! ```text
-//!   \0audit\0entry\0REVISION\0INDEX -> AuditEntry        with 16 and 2 hexadecimal digits
+//!   \0audit\0entry\0REVISION\0INDEX                   the change of an administrator
+//!   \0audit\0client-entry\0PRINCIPAL\0REVISION INDEX    the change of any other principal
 //! ```
+//!
+//! The revision and the digest of the principal's name have 16 hexadecimal digits, and the index has 2.
 //!
 //! The leader writes these keys in the same entry as the change. Clients cannot write them.
 
@@ -12,8 +15,12 @@ use serde::{Deserialize, Serialize};
 use super::{StoredValue, kinds};
 use crate::Revision;
 
-/// Maximum number of audit entries. The brokers keep the newest.
+/// Maximum number of audit entries of all administrators together. The brokers keep the newest.
 pub const AUDIT_ENTRIES_MAX: usize = 10_000;
+/// Maximum number of audit entries of one principal that is not an administrator. The brokers keep its newest.
+pub const AUDIT_ENTRIES_PER_CLIENT_MAX: usize = 1000;
+/// Maximum number of audit entries of all such principals. The principal with the most entries loses its oldest.
+pub const CLIENT_AUDIT_ENTRIES_MAX: usize = 20_000;
 
 /// One administrative change in the audit log.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -35,7 +42,7 @@ impl StoredValue for AuditEntry {
 }
 
 impl AuditEntry {
-    /// Returns the key of the change with the given index within a revision.
+    /// Returns the key of an administrator's change with the given index within a revision.
     #[must_use]
     pub fn storage_key(revision: Revision, index: u8) -> Bytes {
         kinds::AUDIT_ENTRY.key_with_suffix(&format!("{:016x}", revision.0), format!("{index:02x}"))

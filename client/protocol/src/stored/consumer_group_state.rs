@@ -90,7 +90,10 @@ impl StoredValue for ConsumerGroupState {
     fn decode(item: &KeyValue) -> Result<Self, DecodeError> {
         let group = Self::from_bytes(item.value.as_deref().unwrap_or_default());
         let group = group.map_err(|kind| DecodeError { key: item.key.clone(), kind })?;
-        if group.storage_key() == item.key { Ok(group) } else { Err(DecodeError::malformed(&item.key)) }
+        // The brokers do not count an offset that can expire.
+        let fits = kinds::GROUP_OFFSET.parse(&item.key) == Some((group.name.as_str(), &[][..]))
+            && item.lease.is_none();
+        if fits { Ok(group) } else { Err(DecodeError::malformed(&item.key)) }
     }
 }
 

@@ -1,8 +1,9 @@
-//! The definition of an id sequence. The leader reads it for its metrics.
+//! The values of an id sequence apart from its counters.
 
 use serde::{Deserialize, Serialize};
 
 use super::StoredValue;
+use crate::LeaseId;
 
 /// The settings of an id sequence. A sequence without a stored definition has the default one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -29,4 +30,30 @@ impl IdSequenceDefinition {
     pub fn remaining_ids(self, next: u64) -> u64 {
         self.max.saturating_add(1).saturating_sub(next)
     }
+}
+
+/// The range of ids that was allocated with an idempotency key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StoredAllocation {
+    /// The first id.
+    pub first: u64,
+    /// The number of ids.
+    pub count: u64,
+}
+
+impl StoredValue for StoredAllocation {
+    const FORMAT: u8 = 1;
+}
+
+/// A range of ids that is reserved and not confirmed. Its key has the first id.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StoredReservation {
+    /// The first id after the range.
+    pub end: u64,
+    /// The reservation's lease. The range must be confirmed before the lease expires. 0 if the range was released.
+    pub lease: LeaseId,
+}
+
+impl StoredValue for StoredReservation {
+    const FORMAT: u8 = 1;
 }

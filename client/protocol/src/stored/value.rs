@@ -10,7 +10,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use thiserror::Error;
 
-use super::KeyKind;
+use super::{KeyKind, ReservedKey};
 use crate::KeyValue;
 
 /// A type that is stored in reserved keys, with a format version.
@@ -102,6 +102,12 @@ impl DecodeError {
     pub fn malformed(key: &Bytes) -> Self {
         Self { key: key.clone(), kind: DecodeErrorKind::Malformed }
     }
+
+    /// Returns the name of the object that the key belongs to, or `None` if the key has another layout.
+    #[must_use]
+    pub fn object_name(&self) -> Option<&str> {
+        Some(ReservedKey::parse(&self.key)?.name)
+    }
 }
 
 /// The reason for a [`DecodeError`].
@@ -116,6 +122,9 @@ pub enum DecodeErrorKind {
     /// The value does not follow its format.
     #[error("its value is malformed. Restore or delete it as docs/stored-values.md describes")]
     Malformed,
+    /// The key must be attached to a lease, and is not.
+    #[error("it is not attached to a lease, so it never expires")]
+    MissingLease,
 }
 
 /// A kind of key, with the decoder of its values. A feature lists its types, so that they can be verified.
@@ -124,6 +133,7 @@ pub struct StoredType {
     /// The keys that hold values of this type.
     pub kind: KeyKind,
     check_decodable: fn(&KeyValue) -> Result<(), DecodeError>,
+    is_valid_suffix: fn(&[u8]) -> bool,
     type_name: fn() -> &'static str,
 }
 
@@ -131,16 +141,29 @@ impl StoredType {
     /// Declares that all keys of `kind` hold a `T`.
     #[must_use]
     pub const fn new<T: StoredValue>(kind: KeyKind) -> Self {
-        Self { kind, check_decodable: |item| T::decode(item).map(drop), type_name: type_name::<T> }
+        Self {
+            kind,
+            check_decodable: |item| T::decode(item).map(drop),
+            is_valid_suffix: |_| true,
+            type_name: type_name::<T>,
+        }
     }
 
-    /// Checks that the value of a key can be decoded.
+    /// Restricts the suffixes of the keys.
+    #[must_use]
+    pub const fn with_suffix(self, is_valid_suffix: fn(&[u8]) -> bool) -> Self {
+        Self { is_valid_suffix, ..self }
+    }
+
+    /// Checks that the value of a key can be decoded, and that the key fits the type.
     ///
     /// # Errors
     ///
-    /// Returns the error of [`StoredValue::decode`].
+    /// Returns the error of [`StoredValue::decode`], or [`DecodeErrorKind::Malformed`] if the key does not fit.
     pub fn check_decodable(&self, item: &KeyValue) -> Result<(), DecodeError> {
-        (self.check_decodable)(item)
+        (self.check_decodable)(item)?;
+        let fits = self.kind.parse(&item.key).is_some_and(|(_, suffix)| (self.is_valid_suffix)(suffix));
+        if fits { Ok(()) } else { Err(DecodeError::malformed(&item.key)) }
     }
 
     /// Returns the name of the Rust type, for diagnostics.

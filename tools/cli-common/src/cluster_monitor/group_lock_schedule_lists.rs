@@ -4,7 +4,7 @@ use std::{cmp::Reverse, time::Duration};
 
 use sequor_client::{
     Client, GroupLag, LockQueueEntry,
-    stored::{DecodeError, Namespace, ReservedKey},
+    stored::{DecodeError, Namespace},
 };
 use sequor_jobs::{Listing, ScheduleClient};
 use serde::Serialize;
@@ -48,6 +48,9 @@ pub struct TruncatedRowList<T> {
     pub more: usize,
     /// Why the last read failed, such as a missing ACL rule.
     pub error: Option<String>,
+    /// The error of the first key that is missing in the rows, because it cannot be decoded.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub undecodable: Option<String>,
 }
 
 /// A consumer group, or a partition of one.
@@ -121,18 +124,20 @@ pub struct ScheduleRow {
 impl<T> Default for TruncatedRowList<T> {
     fn default() -> Self {
         let error = Some("the cluster has not responded yet".to_owned());
-        Self { rows: Vec::new(), more: 0, error }
+        Self { rows: Vec::new(), more: 0, error, undecodable: None }
     }
 }
 
 impl<T> TruncatedRowList<T> {
     /// Stores the result of a read. The old rows are kept during an outage, but cleared if access is denied.
-    fn store_fetch_result(&mut self, read: Result<Vec<T>, CliError>) {
+    fn store_fetch_result(&mut self, read: Result<Listing<T>, CliError>) {
         match read {
-            Ok(mut rows) => {
+            Ok(Listing { items: mut rows, decode_errors }) => {
+                let undecodable =
+                    decode_errors.first().map(|it| printable_excerpt(it.to_string().as_bytes()));
                 let more = rows.len().saturating_sub(ROWS_MAX);
                 rows.truncate(ROWS_MAX);
-                *self = Self { rows, more, error: None };
+                *self = Self { rows, more, error: None, undecodable };
             }
             // Replace the brokers' error text, which suggests an ACL rule that is too broad: it would also allow taking
             // every lock or joining every group.
@@ -163,9 +168,9 @@ impl ClusterResourceTables {
 /// The result of reading the lists and the membership from the leader.
 #[derive(Debug)]
 pub(super) struct FetchedOverviewLists {
-    groups: Result<Vec<ConsumerGroupRow>, CliError>,
-    locks: Result<Vec<LockRow>, CliError>,
-    schedules: Result<Vec<ScheduleRow>, CliError>,
+    groups: Result<Listing<ConsumerGroupRow>, CliError>,
+    locks: Result<Listing<LockRow>, CliError>,
+    schedules: Result<Listing<ScheduleRow>, CliError>,
     members: Option<KnownBrokers>,
 }
 
@@ -192,8 +197,8 @@ async fn with_read_timeout<T>(read: impl Future<Output = Result<T, CliError>>) -
     timeout(READ_TIMEOUT, read).await.unwrap_or_else(|_| Err(timed_out()))
 }
 
-async fn fetch_group_rows(client: &Client) -> Result<Vec<ConsumerGroupRow>, CliError> {
-    let mut lags = client.groups().lags().await?;
+async fn fetch_group_rows(client: &Client) -> Result<Listing<ConsumerGroupRow>, CliError> {
+    let Listing { items: mut lags, decode_errors } = client.groups().lags().await?;
     if lags.len() > ROWS_MAX {
         lags.sort_by_key(|lag| Reverse(lag.records));
     }
@@ -209,7 +214,7 @@ async fn fetch_group_rows(client: &Client) -> Result<Vec<ConsumerGroupRow>, CliE
         dead_letters: lag.dead_letters,
         last_error: lag.group.last_error.map(|fault| printable_excerpt(fault.as_bytes())),
     };
-    Ok(lags.into_iter().map(group).collect())
+    Ok(Listing { items: lags.into_iter().map(group).collect(), decode_errors })
 }
 
 impl LockParticipant {
@@ -223,7 +228,7 @@ impl LockParticipant {
     }
 }
 
-async fn fetch_lock_rows(client: &Client) -> Result<Vec<LockRow>, CliError> {
+async fn fetch_lock_rows(client: &Client) -> Result<Listing<LockRow>, CliError> {
     let lock = |(name, entries): (String, Vec<LockQueueEntry>)| {
         let (holders, waiters): (Vec<_>, Vec<_>) = entries.iter().partition(|one| one.token.is_some());
         let named = |all: &[&LockQueueEntry]| {
@@ -238,19 +243,20 @@ async fn fetch_lock_rows(client: &Client) -> Result<Vec<LockRow>, CliError> {
             waiter_count: waiters.len(),
         }
     };
-    let mut locks: Vec<_> = client.locks().list().await?.into_iter().map(lock).collect();
+    let Listing { items, decode_errors } = client.locks().list().await?;
+    let mut locks: Vec<_> = items.into_iter().map(lock).collect();
     let is_truncated = locks.len() > ROWS_MAX;
     locks.sort_by_key(|lock| (Reverse(if is_truncated { lock.waiter_count } else { 0 }), lock.is_internal));
-    Ok(locks)
+    Ok(Listing { items: locks, decode_errors })
 }
 
-async fn fetch_schedule_rows(client: &Client) -> Result<Vec<ScheduleRow>, CliError> {
+async fn fetch_schedule_rows(client: &Client) -> Result<Listing<ScheduleRow>, CliError> {
     let Listing { items: mut statuses, decode_errors } = ScheduleClient::new(client).statuses().await?;
     if statuses.len() > ROWS_MAX {
         statuses.sort_by_key(|status| Reverse(status.failure_count_since_success()));
     }
     if statuses.is_empty() && decode_errors.is_empty() {
-        return Ok(Vec::new());
+        return Ok(Listing::default());
     }
 
     let waiting = PendingRuns::load(client, None).await?;
@@ -268,7 +274,7 @@ async fn fetch_schedule_rows(client: &Client) -> Result<Vec<ScheduleRow>, CliErr
     };
 
     let undecodable_row = |error: &DecodeError| ScheduleRow {
-        name: printable_excerpt(ReservedKey::parse(&error.key).map_or("", |key| key.name).as_bytes()),
+        name: printable_excerpt(error.object_name().unwrap_or_default().as_bytes()),
         when: String::new(),
         next_ms: None,
         last_ms: None,
@@ -276,7 +282,7 @@ async fn fetch_schedule_rows(client: &Client) -> Result<Vec<ScheduleRow>, CliErr
         failures: 0,
         state: Some(printable_excerpt(format!("blocked: {error}").as_bytes())),
     };
-    Ok(decode_errors.iter().map(undecodable_row).chain(statuses.iter().map(schedule)).collect())
+    Ok(decode_errors.iter().map(undecodable_row).chain(statuses.iter().map(schedule)).map(Ok).collect())
 }
 
 #[cfg(test)]
@@ -286,7 +292,7 @@ mod tests {
     #[test]
     fn rows_survive_an_outage_but_are_cleared_when_access_is_denied() {
         let mut list = TruncatedRowList::default();
-        list.store_fetch_result(Ok(vec![0; ROWS_MAX + 3]));
+        list.store_fetch_result(Ok([0; ROWS_MAX + 3].into_iter().map(Ok).collect()));
         assert_eq!((list.rows.len(), list.more, &list.error), (ROWS_MAX, 3, &None));
         list.store_fetch_result(Err(CliExitCode::Unreachable.with_message("silence")));
         assert_eq!((list.rows.len(), list.error.as_deref()), (ROWS_MAX, Some("silence")));

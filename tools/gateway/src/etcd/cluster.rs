@@ -35,7 +35,7 @@ use super::{
         MemberListResponse, StatusResponse,
     },
 };
-use crate::server::registry::Registry;
+use crate::server::{certificate_expiry, registry::Registry, tls::ReloadingAcceptor};
 
 /// The TTL is how long a dead gateway stays in the member list.
 const REGISTRY: Registry =
@@ -63,16 +63,18 @@ fn id_from_name(name: &[u8]) -> u64 {
 }
 
 impl GatewayMember {
-    /// Registers a gateway that clients reach at `url`. Waits briefly for the registration to complete.
-    pub(crate) async fn register(client: Client, timeline: u64, url: String) -> Arc<Self> {
+    /// Creates the member for a gateway that clients reach at `url`.
+    pub(crate) fn new(client: Client, timeline: u64, url: String) -> Arc<Self> {
         let cluster = id_from_name(&timeline.to_le_bytes());
         let id = id_from_name(url.as_bytes());
-        let member =
-            Arc::new(Self { client, url, cluster_id: cluster, id, latest_raft_term: AtomicU64::new(1) });
-        tokio::spawn(Arc::clone(&member).track_raft_term());
-        let joined = REGISTRY.register_gateway(member.client.clone(), member.url.clone());
-        let _later = timeout(member.broker_timeout(), joined).await;
-        member
+        Arc::new(Self { client, url, cluster_id: cluster, id, latest_raft_term: AtomicU64::new(1) })
+    }
+
+    /// Adds this gateway to the member list. Waits briefly for the registration to complete.
+    pub(crate) async fn register(self: &Arc<Self>) {
+        tokio::spawn(Arc::clone(self).track_raft_term());
+        let joined = REGISTRY.register_gateway(self.client.clone(), self.url.clone());
+        let _later = timeout(self.broker_timeout(), joined).await;
     }
 
     fn broker_timeout(&self) -> Duration {
@@ -202,12 +204,16 @@ pub(super) async fn check_health(ctx: CallContext) -> Result<HealthCheckResponse
     })
 }
 
-/// Returns whether the path is one of etcd's plain HTTP endpoints, which need no token.
-pub(super) fn is_http_endpoint(path: &str) -> bool {
-    matches!(path, "/version" | "/health" | "/livez" | "/readyz" | "/metrics")
+/// Returns whether the path is that of a health check or of the metrics. They need neither a token nor `--etcd`.
+pub(super) fn is_monitoring_endpoint(path: &str) -> bool {
+    matches!(path, "/health" | "/livez" | "/readyz" | "/metrics")
 }
 
-pub(super) async fn serve_http_endpoint(ctx: CallContext, uri: &Uri) -> Response {
+pub(super) async fn serve_http_endpoint(
+    ctx: CallContext,
+    uri: &Uri,
+    tls: Option<&ReloadingAcceptor>,
+) -> Response {
     let member = &ctx.member;
     let query = uri.query().unwrap_or_default();
     let code = |reason: Option<_>| reason.map_or(StatusCode::OK, |_| StatusCode::SERVICE_UNAVAILABLE);
@@ -227,8 +233,11 @@ pub(super) async fn serve_http_endpoint(ctx: CallContext, uri: &Uri) -> Response
             (code(reason), format!("{}\n", reason.unwrap_or("ok"))).into_response()
         }
         "/livez" => "ok\n".into_response(),
-        _ => ([(header::CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")], render_metrics(member))
-            .into_response(),
+        _ => {
+            let text =
+                render_metrics(member) + &tls.map(certificate_expiry::render_metrics).unwrap_or_default();
+            ([(header::CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")], text).into_response()
+        }
     }
 }
 

@@ -19,20 +19,23 @@ use futures_util::{
 };
 use http_body_util::{BodyExt as _, LengthLimitError, Limited, StreamBody};
 use hyper::body::Frame;
+use sequor_client::protocol::limits::KV_KEY_BYTES_MAX;
 use serde_json::{Deserializer, Value, json};
 use tonic::{
     Code, Status, Streaming,
-    codec::{BufferSettings, Codec, CompressionEncoding},
+    codec::{BufferSettings, Codec, CompressionEncoding, DecodeBuf, Decoder},
     server::Grpc,
 };
-use tonic_prost::{ProstDecoder, ProstEncoder};
+use tonic_prost::ProstEncoder;
 
 use super::{errors::Result, messages::JsonCodec};
+use crate::server::request_body::{BodyMemoryExhausted, BodyMeter};
 
 /// Maximum size of a request in bytes, as in etcd. The brokers' own limit is slightly less than half of this.
 const REQUEST_BYTES_MAX: usize = 2 << 20;
-/// Maximum size of a JSON request in bytes, which allows for base64 expansion.
-const JSON_BYTES_MAX: usize = REQUEST_BYTES_MAX / 3 * 4;
+/// Maximum size in bytes of a request in a streaming call. A valid one has at most two keys.
+const STREAM_REQUEST_BYTES_MAX: usize = 16 << 10;
+const _: () = assert!(STREAM_REQUEST_BYTES_MAX > 2 * KV_KEY_BYTES_MAX);
 /// Size in bytes of gRPC's length prefix.
 const PREFIX_BYTES: usize = 5;
 /// Initial size of a codec buffer in bytes. Most messages are small, and each call has two buffers.
@@ -52,19 +55,21 @@ pub(super) enum WireEncoding {
 }
 
 impl WireEncoding {
-    /// Serves a call with one request and one response.
+    /// Serves a call with one request and one response. The request counts against the meter until the call ends.
     pub(super) async fn serve_unary<Q: EtcdMessage, A: EtcdMessage, F>(
         self,
         request: Request,
+        meter: BodyMeter,
         handle: impl FnOnce(Q) -> F + Send + 'static,
     ) -> Response
     where
         F: Future<Output = Result<A>> + Send,
     {
+        let body = metered_body(request.into_body(), &meter);
         let message = match self {
-            Self::Grpc => decode_unary(request.into_body()).await,
+            Self::Grpc => decode_unary(body, &meter).await,
             Self::Json => {
-                decode_json_stream(request.into_body()).try_next().await.map(Option::unwrap_or_default)
+                decode_json_stream(body, REQUEST_BYTES_MAX).try_next().await.map(Option::unwrap_or_default)
             }
         };
         let response = match message {
@@ -78,27 +83,32 @@ impl WireEncoding {
         }
     }
 
-    /// Serves a bidirectional streaming call.
+    /// Serves a bidirectional streaming call. Its largest request counts against the meter until the call ends.
     pub(super) async fn serve_stream<Q: EtcdMessage, A: EtcdMessage>(
         self,
         request: Request,
+        meter: BodyMeter,
         handle: impl FnOnce(EtcdMessageStream<Q>) -> EtcdMessageStream<A> + Send + 'static,
     ) -> Response {
+        let request = request.map(|body| metered_body(body, &meter));
+        let decoder = MeteredDecoder(meter.clone(), PhantomData);
+        let handle =
+            |requests: EtcdMessageStream<Q>| handle(requests.inspect(move |_| meter.end_message()).boxed());
         match self {
-            Self::Grpc => serve_grpc_stream(request, handle).await,
+            Self::Grpc => serve_grpc_stream(request, decoder, handle).await,
             Self::Json => {
-                let lines =
-                    handle(decode_json_stream(request.into_body())).scan(false, |has_failed, response| {
-                        let line = match response {
-                            _ if *has_failed => return ready(None),
-                            Ok(response) => encode_json("{\"result\":", &response, "}\n"),
-                            Err(status) => {
-                                *has_failed = true;
-                                format!("{}\n", json!({ "error": status_json(&status) })).into()
-                            }
-                        };
-                        ready(Some(Ok::<_, Infallible>(line)))
-                    });
+                let requests = decode_json_stream(request.into_body(), STREAM_REQUEST_BYTES_MAX);
+                let lines = handle(requests).scan(false, |has_failed, response| {
+                    let line = match response {
+                        _ if *has_failed => return ready(None),
+                        Ok(response) => encode_json("{\"result\":", &response, "}\n"),
+                        Err(status) => {
+                            *has_failed = true;
+                            format!("{}\n", json!({ "error": status_json(&status) })).into()
+                        }
+                    };
+                    ready(Some(Ok::<_, Infallible>(line)))
+                });
                 json_response(Body::from_stream(lines))
             }
         }
@@ -124,24 +134,38 @@ impl WireEncoding {
     }
 }
 
+impl From<BodyMemoryExhausted> for Status {
+    fn from(full: BodyMemoryExhausted) -> Self {
+        Self::resource_exhausted(format!("sequor: {full}"))
+    }
+}
+
+/// Returns a body that fails with `ResourceExhausted` when the meter has no memory for its next chunk.
+fn metered_body(body: Body, meter: &BodyMeter) -> Body {
+    let meter = meter.clone();
+    let count = move |chunk: std::result::Result<Bytes, axum::Error>| {
+        let chunk = chunk.map_err(|error| Status::cancelled(error.to_string()))?;
+        meter.add(chunk.len())?;
+        Ok::<_, Status>(chunk)
+    };
+    Body::from_stream(body.into_data_stream().map(count))
+}
+
 /// Decodes the single request of a unary gRPC call: a compression flag byte, a four-byte length, and the protobuf
 /// message.
 ///
 /// Unary calls bypass tonic's streams, which took an eighth of the gateway's CPU time.
-async fn decode_unary<Q: EtcdMessage>(body: Body) -> Result<Q> {
+async fn decode_unary<Q: EtcdMessage>(body: Body, meter: &BodyMeter) -> Result<Q> {
     let exceeds_limit =
         || Status::resource_exhausted(format!("the request exceeds the limit of {REQUEST_BYTES_MAX} bytes"));
-    let mut bytes = Limited::new(body, PREFIX_BYTES + REQUEST_BYTES_MAX)
-        .collect()
-        .await
-        .map_err(|error| {
-            if error.is::<LengthLimitError>() {
-                exceeds_limit()
-            } else {
-                Status::cancelled(error.to_string())
-            }
-        })?
-        .to_bytes();
+    let mut bytes =
+        Limited::new(body, PREFIX_BYTES + REQUEST_BYTES_MAX)
+            .collect()
+            .await
+            .map_err(|error| {
+                if error.is::<LengthLimitError>() { exceeds_limit() } else { Status::from_error(error) }
+            })?
+            .to_bytes();
 
     match (bytes.try_get_u8(), bytes.try_get_u32()) {
         (Ok(0), Ok(length)) if length as usize == bytes.len() => {
@@ -151,6 +175,7 @@ async fn decode_unary<Q: EtcdMessage>(body: Body) -> Result<Q> {
             let mut message = Vec::new();
             match GzDecoder::new(&bytes[..]).take(REQUEST_BYTES_MAX as u64 + 1).read_to_end(&mut message) {
                 Ok(..=REQUEST_BYTES_MAX) => {
+                    meter.hold_at_least(message.len())?;
                     Q::decode(Bytes::from(message)).map_err(|error| Status::internal(error.to_string()))
                 }
                 Ok(_) => Err(exceeds_limit()),
@@ -178,6 +203,7 @@ fn grpc_response(response: &impl EtcdMessage) -> Response {
 
 async fn serve_grpc_stream<Q: EtcdMessage, A: EtcdMessage>(
     request: Request,
+    decoder: MeteredDecoder<Q>,
     handle: impl FnOnce(EtcdMessageStream<Q>) -> EtcdMessageStream<A> + Send,
 ) -> Response {
     let mut handle = Some(handle);
@@ -188,26 +214,43 @@ async fn serve_grpc_stream<Q: EtcdMessage, A: EtcdMessage>(
         ))))
     });
 
-    let mut server = Grpc::new(Protobuf(PhantomData))
+    let mut server = Grpc::new(Protobuf(decoder, PhantomData))
         .accept_compressed(CompressionEncoding::Gzip)
-        .max_decoding_message_size(REQUEST_BYTES_MAX);
+        .max_decoding_message_size(STREAM_REQUEST_BYTES_MAX);
     server.streaming(service, request).await.map(Body::new)
 }
 
-struct Protobuf<Q, A>(PhantomData<fn(Q) -> A>);
+struct Protobuf<Q, A>(MeteredDecoder<Q>, PhantomData<fn(A)>);
 
 impl<Q: EtcdMessage, A: EtcdMessage> Codec for Protobuf<Q, A> {
     type Encode = A;
     type Decode = Q;
     type Encoder = ProstEncoder<A>;
-    type Decoder = ProstDecoder<Q>;
+    type Decoder = MeteredDecoder<Q>;
 
     fn encoder(&mut self) -> Self::Encoder {
         ProstEncoder::new(BufferSettings::new(BUFFER_BYTES, COALESCE_BYTES))
     }
 
     fn decoder(&mut self) -> Self::Decoder {
-        ProstDecoder::new(BufferSettings::new(BUFFER_BYTES, COALESCE_BYTES))
+        MeteredDecoder(self.0.0.clone(), PhantomData)
+    }
+}
+
+/// Decodes the requests of a gRPC stream, and counts their size after decompression.
+struct MeteredDecoder<Q>(BodyMeter, PhantomData<fn() -> Q>);
+
+impl<Q: EtcdMessage> Decoder for MeteredDecoder<Q> {
+    type Item = Q;
+    type Error = Status;
+
+    fn decode(&mut self, message: &mut DecodeBuf<'_>) -> Result<Option<Q>> {
+        self.0.hold_at_least(message.remaining())?;
+        Q::decode(message).map(Some).map_err(|error| Status::internal(error.to_string()))
+    }
+
+    fn buffer_settings(&self) -> BufferSettings {
+        BufferSettings::new(BUFFER_BYTES, COALESCE_BYTES)
     }
 }
 
@@ -232,14 +275,16 @@ pub(super) fn json_response(body: Body) -> Response {
     ([(header::CONTENT_TYPE, HeaderValue::from_static("application/json"))], body).into_response()
 }
 
-/// Decodes the JSON messages of a body, yielding each as soon as it is complete.
-fn decode_json_stream<Q: EtcdMessage>(body: Body) -> EtcdMessageStream<Q> {
-    let next = |(mut chunks, mut buffer): (axum::body::BodyDataStream, Vec<u8>)| async move {
+/// Decodes the JSON messages of a body, yielding each as soon as it is complete. A message may exceed `bytes_max` by a
+/// third, which allows for base64 expansion.
+fn decode_json_stream<Q: EtcdMessage>(body: Body, bytes_max: usize) -> EtcdMessageStream<Q> {
+    let json_bytes_max = bytes_max / 3 * 4;
+    let next = move |(mut chunks, mut buffer): (axum::body::BodyDataStream, Vec<u8>)| async move {
         let mut may_be_complete = true;
         loop {
             let mut values = Deserializer::from_slice(&buffer).into_iter::<Value>();
             match may_be_complete.then(|| values.next()).flatten() {
-                Some(Ok(value)) => {
+                Some(Ok(value)) if values.byte_offset() <= json_bytes_max => {
                     buffer.drain(..values.byte_offset());
                     let wrong_type = || Status::invalid_argument("a field of the request has the wrong type");
                     return Ok(Some((Q::read(value, &[]).ok_or_else(wrong_type)?, (chunks, buffer))));
@@ -247,15 +292,15 @@ fn decode_json_stream<Q: EtcdMessage>(body: Body) -> EtcdMessageStream<Q> {
                 Some(Err(error)) if !error.is_eof() => {
                     return Err(Status::invalid_argument(error.to_string()));
                 }
-                _ if buffer.len() > JSON_BYTES_MAX => {
+                _ if buffer.len() > json_bytes_max => {
                     return Err(Status::resource_exhausted(format!(
-                        "the request exceeds the limit of {JSON_BYTES_MAX} bytes"
+                        "the request exceeds the limit of {json_bytes_max} bytes"
                     )));
                 }
                 _ => {}
             }
 
-            match chunks.try_next().await.map_err(|error| Status::cancelled(error.to_string()))? {
+            match chunks.try_next().await.map_err(|error| Status::from_error(error.into()))? {
                 Some(chunk) => {
                     // Parse only if the chunk could end an object. Otherwise a long value would be parsed again for
                     // each chunk.
@@ -276,23 +321,84 @@ mod tests {
     use prost::Message as _;
 
     use super::*;
-    use crate::etcd::messages::RangeRequest;
+    use crate::{etcd::messages::RangeRequest, server::request_body::BodyMemory};
 
-    async fn decode_gzipped_request(key_bytes: usize) -> Result<usize> {
+    fn gzipped_request(key_bytes: usize) -> Vec<u8> {
         let message =
             RangeRequest { key: vec![b'k'; key_bytes].into(), ..RangeRequest::default() }.encode_to_vec();
         let mut compressed = Vec::new();
         GzEncoder::new(&message[..], Compression::fast()).read_to_end(&mut compressed).unwrap();
-        let body = [&[1][..], &(compressed.len() as u32).to_be_bytes(), &compressed].concat();
-        Ok(decode_unary::<RangeRequest>(body.into()).await?.key.len())
+        [&[1][..], &(compressed.len() as u32).to_be_bytes(), &compressed].concat()
+    }
+
+    async fn decode_gzipped_request(key_bytes: usize, memory: &BodyMemory) -> Result<usize> {
+        Ok(decode_unary::<RangeRequest>(gzipped_request(key_bytes).into(), &memory.meter()).await?.key.len())
+    }
+
+    /// Returns a budget in which 12 KiB are free, and the meter that holds the rest.
+    fn nearly_full_memory() -> (BodyMemory, BodyMeter) {
+        let memory = BodyMemory::for_gateway();
+        let rest = memory.meter();
+        rest.add((512 << 20) - (12 << 10)).unwrap();
+        (memory, rest)
+    }
+
+    /// Opens a stream that has three requests, and stays open after them.
+    async fn open_stream(
+        encoding: WireEncoding,
+        key_bytes: usize,
+        memory: &BodyMemory,
+    ) -> EtcdMessageStream<RangeRequest> {
+        let message = match encoding {
+            WireEncoding::Grpc => gzipped_request(key_bytes),
+            WireEncoding::Json => json!({ "key": "a2tr".repeat(key_bytes / 3) }).to_string().into(),
+        };
+        let chunks = stream::repeat(Ok::<_, Infallible>(message)).take(3).chain(stream::pending());
+        let request = Request::builder().header("grpc-encoding", "gzip").body(Body::from_stream(chunks));
+        let (sender, receiver) = tokio::sync::oneshot::channel();
+        let handle = |requests| -> EtcdMessageStream<RangeRequest> {
+            assert!(sender.send(requests).is_ok());
+            stream::empty().boxed()
+        };
+        let _response = encoding.serve_stream(request.unwrap(), memory.meter(), handle).await;
+        receiver.await.unwrap()
     }
 
     #[tokio::test]
     async fn a_request_is_decompressed_up_to_the_limit() {
-        assert_eq!(decode_gzipped_request(1000).await.unwrap(), 1000);
+        let memory = &BodyMemory::for_gateway();
+        assert_eq!(decode_gzipped_request(1000, memory).await.unwrap(), 1000);
         assert_eq!(
-            decode_gzipped_request(REQUEST_BYTES_MAX).await.unwrap_err().code(),
+            decode_gzipped_request(REQUEST_BYTES_MAX, memory).await.unwrap_err().code(),
             Code::ResourceExhausted
         );
+    }
+
+    #[tokio::test]
+    async fn a_request_counts_with_its_decompressed_size() {
+        let (memory, _rest) = &nearly_full_memory();
+        assert!(decode_gzipped_request(12 << 10, memory).await.is_ok());
+        assert_eq!(
+            decode_gzipped_request(13 << 10, memory).await.unwrap_err().code(),
+            Code::ResourceExhausted
+        );
+    }
+
+    #[tokio::test]
+    async fn a_stream_limits_its_requests_and_holds_memory_for_the_largest_until_it_ends() {
+        for encoding in [WireEncoding::Grpc, WireEncoding::Json] {
+            let mut oversized =
+                open_stream(encoding, STREAM_REQUEST_BYTES_MAX, &BodyMemory::for_gateway()).await;
+            assert_eq!(oversized.try_next().await.unwrap_err().code(), Code::ResourceExhausted);
+
+            let (memory, _rest) = &nearly_full_memory();
+            let mut requests = open_stream(encoding, 2 * KV_KEY_BYTES_MAX, memory).await;
+            for _ in 0..3 {
+                assert!(requests.try_next().await.unwrap().is_some());
+            }
+            assert!(memory.meter().add(5 << 10).is_err(), "{encoding:?}");
+            drop(requests);
+            assert!(memory.meter().add(12 << 10).is_ok(), "{encoding:?}");
+        }
     }
 }

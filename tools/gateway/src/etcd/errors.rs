@@ -6,7 +6,9 @@ use sequor_client::{
 };
 use tonic::{Code, Status};
 
-use crate::server::{error_response::format_error_chain, watch_limit::TooManyWatches};
+use crate::server::{
+    error_response::format_error_chain, shared_limit::ShareExceeded, watch_limit::TooManyWatches,
+};
 
 pub(super) type Result<T> = std::result::Result<T, Status>;
 
@@ -75,7 +77,9 @@ pub(super) fn rejection_to_status(rejection: &Rejection) -> Status {
         Rejection::TooLarge { .. } | Rejection::ResponseTooLarge { .. } => {
             Status::invalid_argument(format!("sequor: {rejection}"))
         }
-        Rejection::TooMany { .. } => Status::resource_exhausted(format!("sequor: {rejection}")),
+        Rejection::TooMany { .. } | Rejection::ShareExceeded { .. } => {
+            Status::resource_exhausted(format!("sequor: {rejection}"))
+        }
         Rejection::PermissionDenied { .. } | Rejection::CannotImpersonateAdmin { .. } => {
             etcd_status(Code::PermissionDenied, "permission denied")
         }
@@ -96,6 +100,13 @@ pub(super) fn rejection_to_status(rejection: &Rejection) -> Status {
 impl From<TooManyWatches> for Status {
     fn from(error: TooManyWatches) -> Self {
         Self::resource_exhausted(format!("sequor: {error}"))
+    }
+}
+
+/// etcd clients retry an unavailable member at another one.
+impl From<ShareExceeded> for Status {
+    fn from(error: ShareExceeded) -> Self {
+        Self::unavailable(format!("sequor: {error}"))
     }
 }
 

@@ -5,6 +5,11 @@
 //! | the brokers | [`ASSIGNED_BASE`] + n | n |
 //! | the client | n | 2^63 + n |
 
+use std::{
+    collections::HashSet,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+};
+
 use bytes::Bytes;
 use futures_util::{StreamExt as _, TryStreamExt as _};
 use sequor_client::protocol::{
@@ -27,6 +32,8 @@ const TTL_MIN: i64 = 2;
 const TTL_MAX: i64 = 9_000_000_000;
 /// Maximum number of in-flight renewals per keep-alive stream.
 const RENEWALS_MAX: usize = 256;
+/// Maximum number of leases that a keep-alive stream remembers. Renewing any other lease takes an extra read.
+const KNOWN_LEASES_MAX: usize = 1024;
 
 /// Converts a session ID to an etcd lease ID.
 pub(super) fn to_lease_id(ProducerId(session): ProducerId) -> i64 {
@@ -105,20 +112,50 @@ pub(super) async fn revoke(ctx: CallContext, request: LeaseRequest) -> Result<He
     Ok(HeaderResponse { header: ctx.fetch_current_header().await? })
 }
 
+/// The IDs that a keep-alive stream has found to be leases. No other kind of session ever has such an ID.
+#[derive(Debug, Default)]
+struct KnownLeases(Mutex<HashSet<i64>>);
+
+impl KnownLeases {
+    fn lock(&self) -> MutexGuard<'_, HashSet<i64>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Renews a lease, and returns its TTL in milliseconds. Returns 0 if it has ended, or if the ID is that of another
+    /// kind of session.
+    async fn renew(&self, ctx: &CallContext, id: i64) -> Result<u64> {
+        if !self.lock().contains(&id) && find_lease(ctx, id, None).await?.is_none() {
+            return Ok(0);
+        }
+        let renewed = ctx.client().call(KeepAliveRequest { sessions: vec![to_session_id(id)] }).await;
+        let ttl_ms = renewed.or_status()?.ttls_ms.first().copied().unwrap_or(0);
+        self.remember(id);
+        Ok(ttl_ms)
+    }
+
+    fn remember(&self, id: i64) {
+        let mut known = self.lock();
+        if known.len() == KNOWN_LEASES_MAX && !known.contains(&id) {
+            known.clear();
+        }
+        known.insert(id);
+    }
+}
+
 pub(super) fn keep_alive(
     ctx: CallContext,
     requests: EtcdMessageStream<LeaseRequest>,
 ) -> EtcdMessageStream<LeaseResponse> {
+    let known = Arc::new(KnownLeases::default());
     let renew = move |LeaseRequest { id, .. }| {
         let ctx = ctx.clone();
+        let known = Arc::clone(&known);
         async move {
-            let renewal = ctx.client().call(KeepAliveRequest { sessions: vec![to_session_id(id)] });
-            let (alive, header) = tokio::join!(renewal, ctx.fetch_current_header());
+            let (ttl_ms, header) = tokio::try_join!(known.renew(&ctx, id), ctx.fetch_current_header())?;
             // A TTL of 0 means that the lease has expired. Clients rely on the reported seconds, so round down, but not
             // to 0.
-            let ttl =
-                alive.or_status()?.ttls_ms.first().map_or(0, |ms| ms_to_seconds(*ms).max((*ms > 0).into()));
-            Ok(LeaseResponse { header: header?, id, ttl, ..LeaseResponse::default() })
+            let ttl = ms_to_seconds(ttl_ms).max((ttl_ms > 0).into());
+            Ok(LeaseResponse { header, id, ttl, ..LeaseResponse::default() })
         }
     };
     requests.map_ok(renew).try_buffered(RENEWALS_MAX).boxed()
@@ -173,5 +210,14 @@ mod tests {
                 to_lease_id(assigned) > ASSIGNED_BASE && to_session_id(to_lease_id(assigned)) == assigned
             );
         }
+    }
+
+    #[test]
+    fn a_stream_remembers_a_limited_number_of_leases() {
+        let known = KnownLeases::default();
+        (0..1024).chain([0]).for_each(|id| known.remember(id));
+        assert_eq!(known.lock().len(), 1024);
+        known.remember(1024);
+        assert_eq!(*known.lock(), [1024].into());
     }
 }

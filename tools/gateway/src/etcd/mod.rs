@@ -52,6 +52,7 @@ use self::{
 };
 use crate::server::{
     auth::{Authenticator, ConnectionAuth},
+    request_body::BodyMeter,
     state::{GatewayState, PerUser},
     watch_limit::WatchLimit,
 };
@@ -102,14 +103,20 @@ const PATHS: &[(&str, &str)] = &[
 /// The state that all etcd calls of a gateway share.
 #[derive(Debug)]
 pub(crate) struct EtcdApi {
+    /// Whether the gateway serves etcd's clients. Its health checks and metrics are always served.
+    is_enabled: bool,
     member: Arc<GatewayMember>,
     users: PerUser<EtcdUserState>,
 }
 
 impl EtcdApi {
-    /// Registers this gateway as the etcd member at `url`.
-    pub(crate) async fn start(client: Client, timeline: u64, url: String) -> Self {
-        Self { member: GatewayMember::register(client, timeline, url).await, users: PerUser::default() }
+    /// Registers this gateway as the etcd member at `url`, if the API is enabled.
+    pub(crate) async fn start(client: Client, timeline: u64, url: String, is_enabled: bool) -> Self {
+        let member = GatewayMember::new(client, timeline, url);
+        if is_enabled {
+            member.register().await;
+        }
+        Self { is_enabled, member, users: PerUser::default() }
     }
 }
 
@@ -141,7 +148,7 @@ impl EtcdCall {
             let name = PATHS.iter().find(|(known, _)| matches_path(known)).map_or("", |(_, name)| name);
             return Some(Self(Endpoint::Method(WireEncoding::Json, name.to_owned())));
         }
-        cluster::is_http_endpoint(path).then_some(Self(Endpoint::Http))
+        (path == "/version" || cluster::is_monitoring_endpoint(path)).then_some(Self(Endpoint::Http))
     }
 
     pub(crate) async fn handle(
@@ -158,6 +165,12 @@ impl EtcdCall {
             return rejection.into_response();
         }
 
+        if !api.is_enabled && !cluster::is_monitoring_endpoint(request.uri().path()) {
+            let encoding = if is_grpc { WireEncoding::Grpc } else { WireEncoding::Json };
+            let text = "sequor: etcd's API is disabled at this gateway: start the gateway with --etcd";
+            return encoding.error_response(Status::unimplemented(text));
+        }
+
         let needs_leader =
             ["hasleader", "grpc-metadata-hasleader"].iter().any(|name| request.headers().contains_key(*name));
         let own = CallContext {
@@ -169,27 +182,32 @@ impl EtcdCall {
         };
 
         let Endpoint::Method(encoding, name) = self.0 else {
-            return Box::pin(cluster::serve_http_endpoint(own, request.uri())).await;
+            return Box::pin(cluster::serve_http_endpoint(own, request.uri(), gateway.tls.as_ref())).await;
         };
 
+        let anonymous_meter = || gateway.anonymous_body_budget.meter();
         match &*name {
             "" => encoding.error_response(Status::not_found("Not Found")),
             _ if request.method() != Method::POST => {
                 encoding.error_response(Status::unimplemented("Method Not Allowed"))
             }
             "Health/Check" => {
-                Box::pin(encoding.serve_unary(request, |Empty {}| cluster::check_health(own))).await
+                Box::pin(
+                    encoding.serve_unary(request, anonymous_meter(), |Empty {}| cluster::check_health(own)),
+                )
+                .await
             }
             "Auth/Authenticate" => {
                 let auth = auth.clone();
                 let peer = peer.clone();
-                Box::pin(encoding.serve_unary(request, |message| authenticate(own, auth, peer, message)))
-                    .await
+                let log_in = |message| authenticate(own, auth, peer, message);
+                Box::pin(encoding.serve_unary(request, anonymous_meter(), log_in)).await
             }
             name => match authenticate_caller(own, gateway, api, peer, request.headers()).await {
-                Ok(ctx) => {
-                    peer.mark_authenticated();
-                    AuthenticatedCall { ctx, encoding, request }.dispatch(name, auth.is_required()).await
+                Ok((ctx, meter)) => {
+                    AuthenticatedCall { ctx, encoding, request, meter }
+                        .dispatch(name, auth.is_required())
+                        .await
                 }
                 Err(status) => encoding.error_response(status),
             },
@@ -197,18 +215,18 @@ impl EtcdCall {
     }
 }
 
-/// Authenticates a request by its token or certificate, and returns the caller's context. `own` is the context with
-/// the gateway's own permissions.
+/// Authenticates a request by its token or certificate, and returns the caller's context and the meter for its body.
+/// `own` is the context with the gateway's own permissions.
 async fn authenticate_caller(
     own: CallContext,
     gateway: &GatewayState,
     api: &EtcdApi,
     peer: &ConnectionAuth,
     headers: &HeaderMap,
-) -> Result<CallContext> {
+) -> Result<(CallContext, BodyMeter)> {
     let auth = &gateway.auth;
     if !auth.is_required() {
-        return Ok(own);
+        return Ok((own, gateway.gateway_user.request_body_budget.meter()));
     }
 
     let token = headers.get("token").or_else(|| headers.get(header::AUTHORIZATION));
@@ -220,13 +238,15 @@ async fn authenticate_caller(
             .certificate_user_for_request(headers)
             .ok_or_else(|| invalid_argument("user name is empty"))?,
     };
+    peer.admit(&caller)?;
     let user = Box::pin(gateway.resolve_user(Some(caller))).await.map_err(|_| no_leader())?;
-    Ok(CallContext {
+    let ctx = CallContext {
         kv: user.kv.clone(),
         watch_limit: user.watch_limit.clone(),
         user_state: api.users.get(&user),
         ..own
-    })
+    };
+    Ok((ctx, user.request_body_budget.meter()))
 }
 
 /// Implements `Auth/Authenticate`. A user is an entry in the gateway's bearer token file, and its password is its
@@ -240,10 +260,8 @@ async fn authenticate(
     if !auth.is_required() {
         return Err(etcd_status(Code::FailedPrecondition, "authentication is not enabled"));
     }
-    if auth.find_principal(&peer, &message.password).is_none_or(|owner| *owner.0 != message.name) {
-        return Err(invalid_argument("authentication failed, invalid user ID or password"));
-    }
-    peer.mark_authenticated();
+    let user = auth.find_principal(&peer, &message.password).filter(|owner| *owner.0 == message.name);
+    peer.admit(&user.ok_or_else(|| invalid_argument("authentication failed, invalid user ID or password"))?)?;
     Ok(AuthenticateResponse { header: own.fetch_current_header().await?, token: message.password })
 }
 
@@ -319,6 +337,7 @@ struct AuthenticatedCall {
     ctx: CallContext,
     encoding: WireEncoding,
     request: Request,
+    meter: BodyMeter,
 }
 
 impl AuthenticatedCall {
@@ -378,8 +397,8 @@ impl AuthenticatedCall {
         self,
         handle: impl FnOnce(CallContext, Q) -> F + Send + 'static,
     ) -> impl Future<Output = Response> {
-        let Self { ctx, encoding, request } = self;
-        Box::pin(encoding.serve_unary(request, |message| async {
+        let Self { ctx, encoding, request, meter } = self;
+        Box::pin(encoding.serve_unary(request, meter, |message| async {
             let leaderless = ctx.wait_until_leaderless();
             tokio::select! {
                 biased;
@@ -396,8 +415,8 @@ impl AuthenticatedCall {
         self,
         handle: impl FnOnce(CallContext, Q) -> F + Send + 'static,
     ) -> impl Future<Output = Response> {
-        let Self { ctx, encoding, request } = self;
-        Box::pin(encoding.serve_unary(request, |message| async {
+        let Self { ctx, encoding, request, meter } = self;
+        Box::pin(encoding.serve_unary(request, meter, |message| async {
             if ctx.needs_leader && ctx.client().health().borrow().leader.is_none() {
                 tokio::select! {
                     header = ctx.fetch_current_header() => header?,
@@ -418,8 +437,8 @@ impl AuthenticatedCall {
         self,
         handle: impl FnOnce(CallContext, EtcdMessageStream<Q>) -> EtcdMessageStream<A> + Send + 'static,
     ) -> impl Future<Output = Response> {
-        let Self { ctx, encoding, request } = self;
-        Box::pin(encoding.serve_stream(request, |requests| {
+        let Self { ctx, encoding, request, meter } = self;
+        Box::pin(encoding.serve_stream(request, meter, |requests| {
             // `None` marks the end of the stream.
             let leaderless = stream::once(ctx.wait_until_leaderless())
                 .flat_map(|status| stream::iter([Some(Err(status)), None]));

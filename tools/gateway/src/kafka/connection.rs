@@ -31,12 +31,14 @@ use super::{
     user::{Permissions, User},
     wire::request::{self, ProtocolError, Request},
 };
-use crate::server::{auth::ConnectionAuth, per_principal_clients::AuthenticatedUser};
+use crate::server::auth::ConnectionAuth;
 
 /// Maximum size of a request in bytes.
 const REQUEST_BYTES_MAX: usize = 32 << 20;
-/// A larger request is read only with a permit. No client's default settings exceed this many bytes for one topic.
+/// Few larger requests are received at a time. No client's default settings exceed this many bytes for one topic.
 const SMALL_REQUEST_BYTES_MAX: usize = 2 << 20;
+/// A request of up to this many bytes is received without a permit, so that stalled senders delay no heartbeat.
+const UNCOUNTED_REQUEST_BYTES_MAX: usize = 64 << 10;
 /// Maximum number of requests of one connection that have no response yet.
 const IN_FLIGHT_MAX: u32 = 128;
 /// Time that a client has to authenticate.
@@ -101,20 +103,17 @@ pub(super) struct Connection {
 /// A request in the queue, with the resources that it holds until its response is sent.
 type QueuedRequest<'a> = (PendingResponse<'a>, SemaphorePermit<'a>, OwnedSemaphorePermit);
 
-/// Serves a Kafka client until its connection ends. `certified` is the principal of its certificate.
+/// Serves a Kafka client until its connection ends.
 pub(super) async fn serve_connection(
     server: Arc<KafkaServer>,
     socket: impl AsyncRead + AsyncWrite + Send + Unpin,
     client_ip: IpAddr,
-    certified: Option<AuthenticatedUser>,
+    peer: ConnectionAuth,
 ) {
     let mut socket = BufReader::new(socket);
-    let peer = ConnectionAuth::default();
     let serve = async {
-        let user = match certified {
-            Some(AuthenticatedUser(name)) => {
-                Some(server.users.get(name).await.map_err(|it| ProtocolError::Failed(it.message))?)
-            }
+        let user = match peer.certificate_user.clone() {
+            Some(user) => Some(sasl::admit(&server, &peer, user).await?),
             None if server.auth.is_required() => {
                 timeout(AUTH_TIMEOUT, sasl::authenticate(&server, &peer, &mut socket))
                     .await
@@ -184,8 +183,10 @@ impl Connection {
                 }
             };
             let Some(length) = length else { return Ok(()) };
-            let large = if length > SMALL_REQUEST_BYTES_MAX {
+            let receiving = if length > SMALL_REQUEST_BYTES_MAX {
                 Some(self.user.large_request_permits.acquire().await)
+            } else if length > UNCOUNTED_REQUEST_BYTES_MAX {
+                Some(self.user.receive_budget.acquire_many((length >> 10) as u32).await)
             } else {
                 None
             };
@@ -194,7 +195,7 @@ impl Connection {
             // A stalled sender holds no memory permit. A request below 1 KiB, such as a heartbeat, needs none.
             let memory =
                 Arc::clone(&self.user.request_memory_budget).acquire_many_owned((length >> 10) as u32).await;
-            drop(large);
+            drop(receiving);
             let response = match request::decode(frame)? {
                 (header, Some(Request::Produce(request))) => {
                     produce::submit_produce_request(self, header, request).await

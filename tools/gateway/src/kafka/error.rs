@@ -12,14 +12,13 @@ pub(super) use super::wire::error::{ErrorFields, KafkaError, Result};
 use crate::server::error_response::format_error_chain;
 
 /// Returns the rule of `docs/kafka.md` that covers a missing one. The brokers would name one producer id, which is new
-/// in each run of a client, or a rule for groups that also allows reading the log.
+/// in each run of a client, or one partition of a group.
 fn covering_acl_rule(missing: String) -> String {
     let first_segment = |prefix| missing.strip_prefix(prefix).and_then(|rest: &str| rest.split('/').next());
-    match (first_segment("append producer:kafka/"), first_segment("group kafka/")) {
-        (Some(user), _) => format!("append producer:kafka/{user}/*"),
-        (_, Some(group)) => format!("topic-group kafka/{group}"),
-        _ => missing,
-    }
+    let covering = [("append producer:kafka/", "/*"), ("group kafka/", ""), ("manage group kafka/", "")]
+        .into_iter()
+        .find_map(|(prefix, rest)| Some(format!("{prefix}{}{rest}", first_segment(prefix)?)));
+    covering.unwrap_or(missing)
 }
 
 impl From<Rejection> for KafkaError {
@@ -48,6 +47,7 @@ impl From<Rejection> for KafkaError {
             Rejection::FencingTokenRequired { .. }
             | Rejection::TooLarge { .. }
             | Rejection::TooMany { .. }
+            | Rejection::ShareExceeded { .. }
             | Rejection::TopicInUse { .. }
             | Rejection::Retired
             | Rejection::StorageQuotaExceeded { .. } => {

@@ -11,6 +11,7 @@
 //! | `transactions/` | transactional ids, and the end of a transaction |
 //! | `gateways.rs` | the gateways as Kafka's brokers |
 //! | `stored.rs`, `object_name.rs` | the kinds of keys, their names and their values |
+//! | `sweeper.rs` | expiry of producers, transactions and groups |
 //! | `user.rs` | principals and their permissions |
 //!
 //! Each partition is a sequor topic, whose name identifies it throughout this module (`topics::partition_name`). All
@@ -30,6 +31,7 @@ mod object_name;
 mod produce;
 mod sasl;
 mod stored;
+mod sweeper;
 mod topics;
 mod transactions;
 mod user;
@@ -81,7 +83,7 @@ impl KafkaServer {
                 shared.gateways.track_live_gateways(&client),
                 shared.coordinator.run(),
                 stored::run_stored_value_checks(&client),
-                produce::expiry::run_expiry_sweeps(&client)
+                sweeper::run_sweeps(&client)
             )
         });
         Ok(server)
@@ -100,11 +102,11 @@ impl KafkaServer {
 impl Protocol for KafkaServer {
     fn serve(
         self: Arc<Self>,
-        Connection { socket, peer, certificate_user, shutdown_rx }: Connection,
+        Connection { socket, peer, auth, shutdown_rx }: Connection,
     ) -> BoxFuture<'static, ()> {
         // A Kafka client never closes its connection unprompted, so a shutdown does not wait for it.
         drop(shutdown_rx);
-        Box::pin(connection::serve_connection(self, socket, peer.ip(), certificate_user))
+        Box::pin(connection::serve_connection(self, socket, peer.ip(), auth))
     }
 
     /// Kafka's protocol has no such response. Its clients reconnect with backoff.

@@ -59,7 +59,7 @@ pub(super) async fn authenticate(
                     Err(error @ ProtocolError::WrongCredentials) => SaslAuthenticateResponse::default()
                         .with_error_code(ResponseError::SaslAuthenticationFailed.code())
                         .with_error_message(Some(error.to_string().into())),
-                    // Clients do not retry a failed authentication, so an unreachable cluster gets no response.
+                    // Clients do not retry a failed authentication, so a temporary failure gets no response.
                     Err(_) => return user.map(Some),
                 };
                 try_send_response(socket, &header.encode_response(&response)?).await;
@@ -83,7 +83,17 @@ async fn log_in(
         && *principal == *name
         && (acts_as.is_empty() || acts_as == name)
     {
-        return server.users.get(principal).await.map_err(|error| ProtocolError::Failed(error.message));
+        return admit(server, peer, AuthenticatedUser(principal)).await;
     }
     Err(ProtocolError::WrongCredentials)
+}
+
+/// Counts the connection against the share of an authenticated user, and returns that user.
+pub(super) async fn admit(
+    server: &KafkaServer,
+    peer: &ConnectionAuth,
+    user: AuthenticatedUser,
+) -> Result<Arc<User>, ProtocolError> {
+    peer.admit(&user).map_err(|full| ProtocolError::Failed(full.to_string()))?;
+    server.users.get(user.0).await.map_err(|error| ProtocolError::Failed(error.message))
 }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use sequor_client::{
-    Client, KvError, Offset, Transaction,
+    Client, KvError, Transaction,
     protocol::TopicId,
     stored::{
         KeyKind, Namespace, StoredType, StoredValue, find_undecodable_values,
@@ -15,7 +15,8 @@ use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 
 use super::{
-    groups::{GROUP_TYPE, pending_offsets::PendingOffsets},
+    groups::{GROUP_TYPE, expiry::LastActive, pending_offsets::PendingOffsets},
+    sweeper::LogMarks,
     topics::config::TopicConfig,
     transactions::state::TransactionState,
 };
@@ -25,19 +26,22 @@ use crate::server::{error_response::format_error_chain, registry::NAMESPACE};
 pub(super) const GROUP_MEMBERS: KeyKind = kinds::GROUP_COORDINATOR;
 /// A [`StoredTopicConfig`].
 pub(super) const TOPIC_CONFIG: KeyKind = NAMESPACE.kind("kafka-topic-config");
-/// The last [`ProducerSweep`].
+/// The [`LogMarks`] that tell which producers are idle.
 pub(super) const PRODUCER_SWEEP: KeyKind = NAMESPACE.kind("kafka-producer-sweep");
 /// The [`TransactionState`] of a transactional id. The key also owns its staged transaction.
 pub(super) const TRANSACTION_STATE: KeyKind = Namespace::new("transaction").kind("state");
 /// [`PendingOffsets`] of a group. The suffix is the transactional id.
 pub(super) const PENDING_OFFSETS: KeyKind = Namespace::GROUP.kind("pending-offsets");
+/// When a group was [`LastActive`].
+pub(super) const GROUP_LAST_ACTIVE: KeyKind = Namespace::GROUP.kind("last-active");
 
 const STORED_TYPES: &[StoredType] = &[
     GROUP_TYPE,
     StoredType::new::<StoredTopicConfig>(TOPIC_CONFIG),
-    StoredType::new::<ProducerSweep>(PRODUCER_SWEEP),
+    StoredType::new::<LogMarks>(PRODUCER_SWEEP),
     StoredType::new::<TransactionState>(TRANSACTION_STATE),
     StoredType::new::<PendingOffsets>(PENDING_OFFSETS),
+    StoredType::new::<LastActive>(GROUP_LAST_ACTIVE),
 ];
 
 /// Interval at which a gateway checks that it can decode the stored values.
@@ -51,17 +55,6 @@ pub(super) struct StoredTopicConfig {
 }
 
 impl StoredValue for StoredTopicConfig {
-    const FORMAT: u8 = 1;
-}
-
-/// The time and the end offset of the log at a sweep for idle producers.
-#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
-pub(super) struct ProducerSweep {
-    pub(super) at_ms: i64,
-    pub(super) log_end: Offset,
-}
-
-impl StoredValue for ProducerSweep {
     const FORMAT: u8 = 1;
 }
 
@@ -100,14 +93,13 @@ mod tests {
     use super::*;
     use crate::kafka::groups::add_golden_samples;
 
-    const SWEEP: ProducerSweep = ProducerSweep { at_ms: 1000, log_end: Offset(300) };
-
     #[test]
     fn stored_values_match_their_golden_bytes() {
         add_golden_samples(GoldenSamples::default())
-            .with(&SWEEP)
+            .with(&LogMarks::sample())
             .with(&TransactionState::sample())
             .with(&PendingOffsets::sample())
+            .with(&LastActive(1000))
             .with(&StoredTopicConfig { topic: TopicId(7), config: TopicConfig::default() })
             .assert_matches_file(STORED_TYPES, concat!(env!("CARGO_MANIFEST_DIR"), "/stored-values.txt"));
     }
@@ -127,6 +119,6 @@ mod tests {
             message.contains("kafka-producer-sweep") && message.contains("format version 9"),
             "{message}"
         );
-        assert_eq!(problem_with(SWEEP.encode()).await, None);
+        assert_eq!(problem_with(LogMarks::sample().encode()).await, None);
     }
 }

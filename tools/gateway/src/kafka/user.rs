@@ -32,6 +32,8 @@ pub(super) struct User {
     pub(super) anonymous_sessions: SessionPool,
     /// The memory budget for requests. One permit is 1 KiB.
     pub(super) request_memory_budget: Arc<Semaphore>,
+    /// The memory budget for the requests that are being received, except the large ones. One permit is 1 KiB.
+    pub(super) receive_budget: Semaphore,
     /// One permit for each large request that is being received.
     pub(super) large_request_permits: Semaphore,
     /// Counts the tails that wait for new records.
@@ -47,6 +49,7 @@ impl User {
             client,
             anonymous_sessions: SessionPool::default(),
             request_memory_budget,
+            receive_budget: Semaphore::new(BODIES_KIB_PER_USER),
             large_request_permits: Semaphore::new(LARGE_REQUESTS_MAX),
             watch_limit: WatchLimit::new(watches_max),
         })

@@ -116,6 +116,7 @@ pub(crate) fn is_refusal_of_batch(rejection: &Rejection) -> bool {
         Rejection::PermissionDenied { .. }
             | Rejection::FencingTokenRequired { .. }
             | Rejection::TooMany { .. }
+            | Rejection::ShareExceeded { .. }
             | Rejection::TooLarge { .. }
             | Rejection::Topic { .. }
     )

@@ -15,10 +15,7 @@ use std::{
     collections::HashSet,
     future::pending,
     net::IpAddr,
-    sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
-        atomic::{AtomicBool, Ordering},
-    },
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
 };
 
 use axum::{
@@ -30,8 +27,10 @@ use sequor_client::protocol::{ADMINISTRATOR, limits::CLIENT_NAME_BYTES_MAX};
 
 use super::{
     bearer_tokens::{BearerToken, BearerTokens},
+    connection_table::ConnectionOwner,
     error_response::{HttpError, MissingPermission},
     per_principal_clients::AuthenticatedUser,
+    shared_limit::ShareExceeded,
 };
 
 /// Maximum total size of a request's headers, in bytes.
@@ -57,9 +56,10 @@ pub(crate) struct Authenticator {
 /// Records whether a connection has authenticated. Shared by all requests of the connection.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ConnectionAuth {
-    is_authenticated: Arc<AtomicBool>,
+    /// `None` if clients do not have to authenticate.
+    owner: Option<Arc<ConnectionOwner>>,
     /// The principal of the client's certificate.
-    certificate_user: Option<AuthenticatedUser>,
+    pub(crate) certificate_user: Option<AuthenticatedUser>,
     used_tokens: Arc<Mutex<HashSet<BearerToken>>>,
 }
 
@@ -77,12 +77,12 @@ pub(super) fn validate_principal_name(name: &str) -> Result<(), String> {
 }
 
 impl ConnectionAuth {
-    pub(crate) fn new(certificate_user: Option<AuthenticatedUser>) -> Self {
-        Self {
-            is_authenticated: Arc::new(certificate_user.is_some().into()),
-            certificate_user,
-            used_tokens: Arc::default(),
+    pub(super) fn new(certificate_user: Option<AuthenticatedUser>, owner: Option<ConnectionOwner>) -> Self {
+        let auth = Self { owner: owner.map(Arc::new), certificate_user, used_tokens: Arc::default() };
+        if let Some(user) = &auth.certificate_user {
+            let _reported_with_each_request = auth.admit(user);
         }
+        auth
     }
 
     fn used_tokens(&self) -> MutexGuard<'_, HashSet<BearerToken>> {
@@ -98,13 +98,18 @@ impl ConnectionAuth {
         };
         self.certificate_user.clone().filter(|_| !is_foreign)
     }
-    /// Records that the client has authenticated, or does not need to, so that its connection may stay open.
-    pub(crate) fn mark_authenticated(&self) {
-        self.is_authenticated.store(true, Ordering::Relaxed);
+
+    /// Records that the client has authenticated, so that its connection may stay open.
+    ///
+    /// # Errors
+    /// Fails if the connection has no user yet, and this one has its whole share of the connections.
+    pub(crate) fn admit(&self, user: &AuthenticatedUser) -> Result<(), ShareExceeded> {
+        self.owner.as_ref().map_or(Ok(()), |owner| owner.assign(user))
     }
 
+    /// Returns whether the client was admitted, or does not have to authenticate.
     pub(crate) fn is_authenticated(&self) -> bool {
-        self.is_authenticated.load(Ordering::Relaxed)
+        self.owner.as_ref().is_none_or(|owner| owner.is_assigned())
     }
 }
 
@@ -237,13 +242,14 @@ impl Authenticator {
 
         let caller = self.authenticate(connection, request.headers());
         let name = caller.as_ref().ok().cloned().flatten();
-        let mut response = match caller {
+        let admitted = name.as_ref().map_or(Ok(()), |user| connection.admit(user));
+        let mut response = match (caller, admitted) {
             _ if is_preflight => StatusCode::NO_CONTENT.into_response(),
-            Err(rejection) if needs_token || !self.is_required() => rejection.into_response(),
-            caller => {
-                if caller.is_ok() {
-                    connection.mark_authenticated();
-                }
+            (Err(rejection), _) if needs_token || !self.is_required() => rejection.into_response(),
+            (_, Err(full)) => HttpError::unavailable(format!("{full}: close some, or use another gateway"))
+                .with_header("connection", "close")
+                .into_response(),
+            _ => {
                 if let Some(caller) = &name {
                     tracing::debug!("{} {} by {}", request.method(), request.uri().path(), caller.0);
                 }

@@ -98,9 +98,10 @@ impl HttpError {
             Some(rejected @ BrokerRejection::Retired) => {
                 Self::new(410, format!("nothing was stored: {rejected}"))
             }
-            Some(rejected @ BrokerRejection::TooMany { of: LimitedResourceKind::Topics, .. }) => {
-                Self::conflict(format!("nothing was stored: {rejected}"))
-            }
+            Some(
+                rejected @ (BrokerRejection::TooMany { of: LimitedResourceKind::Topics, .. }
+                | BrokerRejection::ShareExceeded { of: LimitedResourceKind::Topics, .. }),
+            ) => Self::conflict(format!("nothing was stored: {rejected}")),
             Some(rejected @ BrokerRejection::Topic { .. }) => {
                 Self::new(404, format!("nothing was stored: {rejected}"))
             }

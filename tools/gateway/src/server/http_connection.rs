@@ -38,15 +38,10 @@ const _: () = assert!(STREAMS_MAX > WATCHES_MAX as u32);
 /// Serves a connection until it ends. Shuts it down gracefully when the gateway stops, or when its client has not
 /// authenticated in time: HTTP/2 clients receive GOAWAY, and requests in flight complete.
 pub(crate) async fn serve<F: Future<Output = Response> + Send + 'static>(
-    Connection { socket, certificate_user, shutdown_rx: mut stopping, .. }: Connection,
+    Connection { socket, auth: peer, shutdown_rx: mut stopping, .. }: Connection,
     auth: &Authenticator,
     handler: impl Fn(ConnectionAuth, Request) -> F + Send + Sync,
 ) {
-    let peer = ConnectionAuth::new(certificate_user);
-    if !auth.is_required() {
-        peer.mark_authenticated();
-    }
-
     let service = service_fn(|request: Request<Incoming>| {
         handler(peer.clone(), request.map(Body::new)).map(Ok::<_, Infallible>)
     });

@@ -3,20 +3,24 @@
 pub(crate) mod anonymous_sessions;
 pub(crate) mod auth;
 pub(crate) mod bearer_tokens;
+pub(crate) mod certificate_expiry;
+mod connection_table;
 pub(crate) mod error_response;
 pub(crate) mod http_connection;
 pub(crate) mod per_principal_clients;
 pub(crate) mod registry;
 pub(crate) mod request_body;
 pub(crate) mod response;
+pub(crate) mod shared_limit;
 pub(crate) mod state;
 pub(crate) mod tls;
 pub(crate) mod watch_limit;
 
 use std::{io, net::SocketAddr, pin::pin, sync::Arc, time::Duration};
 
+use auth::ConnectionAuth;
+use connection_table::ConnectionTable;
 use futures_util::future::{BoxFuture, select_all};
-use per_principal_clients::AuthenticatedUser;
 use rustix::process::{Resource, getrlimit};
 use tls::ReloadingAcceptor;
 use tokio::{
@@ -59,8 +63,7 @@ pub(crate) trait Protocol: Send + Sync {
 pub(crate) struct Connection {
     pub(crate) socket: Box<dyn ClientSocket>,
     pub(crate) peer: SocketAddr,
-    /// The principal of the client's certificate.
-    pub(crate) certificate_user: Option<AuthenticatedUser>,
+    pub(crate) auth: ConnectionAuth,
     /// Changes when the gateway stops. The gateway then waits a few seconds for this receiver to be dropped.
     pub(crate) shutdown_rx: watch::Receiver<()>,
 }
@@ -69,16 +72,18 @@ pub(crate) struct Connection {
 pub(crate) trait ClientSocket: AsyncRead + AsyncWrite + Send + Unpin {}
 impl<S: AsyncRead + AsyncWrite + Send + Unpin> ClientSocket for S {}
 
-/// Serves connections until `stop` completes, then gives in-flight requests a few seconds to finish.
+/// Serves connections until `stop` completes, then gives in-flight requests a few seconds to finish. `has_users` tells
+/// whether clients have to authenticate.
 pub(crate) async fn serve(
     listeners: Vec<(TcpListener, Arc<dyn Protocol>)>,
-    mut tls: Option<ReloadingAcceptor>,
+    tls: Option<ReloadingAcceptor>,
+    has_users: bool,
     stop: impl Future,
 ) {
     let files = getrlimit(Resource::Nofile).current.and_then(|max| usize::try_from(max).ok());
     let max =
         files.map_or(CONNECTIONS_MAX, |files| files.saturating_sub(RESERVED_FILES).min(CONNECTIONS_MAX));
-    let permits = Arc::new(Semaphore::new(max));
+    let mut connections = ConnectionTable::new(max, has_users);
     let rejected = Arc::new(Semaphore::new(REJECTED_MAX));
     let shutdown = watch::Sender::new(());
 
@@ -98,7 +103,7 @@ pub(crate) async fn serve(
             }
         };
 
-        let Ok(permit) = Arc::clone(&permits).try_acquire_owned() else {
+        let Some((mut admission, owner)) = connections.admit().await else {
             if let Some(response) = protocol.overload_response(max) {
                 reject_connection(socket, &response, &rejected);
             }
@@ -107,13 +112,17 @@ pub(crate) async fn serve(
 
         // Responses are small and latency-sensitive.
         let _ignored = socket.set_nodelay(true);
-        let tls = tls.as_mut().map(ReloadingAcceptor::current_acceptor);
+        let tls = tls.clone();
         let shutdown_rx = shutdown.subscribe();
-        tokio::spawn(async move {
+        let serve_connection = async move {
+            let mut _certificate = None;
             let (certificate_user, socket): (_, Box<dyn ClientSocket>) = match tls {
                 None => (None, Box::new(socket)),
-                Some(tls) => match timeout(HANDSHAKE_TIMEOUT, tls.accept(socket)).await {
-                    Ok(Ok(socket)) => (tls::user_from_certificate(socket.get_ref().1), Box::new(socket)),
+                Some(tls) => match timeout(HANDSHAKE_TIMEOUT, tls.current_acceptor().accept(socket)).await {
+                    Ok(Ok(socket)) => {
+                        _certificate = tls.track_client_certificate(socket.get_ref().1);
+                        (tls::user_from_certificate(socket.get_ref().1), Box::new(socket))
+                    }
                     Ok(Err(error)) if error.kind() == io::ErrorKind::InvalidData => {
                         return tracing::warn!("the TLS handshake with {peer} failed: {error}. {TLS_ADVICE}");
                     }
@@ -121,8 +130,14 @@ pub(crate) async fn serve(
                     _ => return,
                 },
             };
-            protocol.serve(Connection { socket, peer, certificate_user, shutdown_rx }).await;
-            drop(permit);
+            let auth = ConnectionAuth::new(certificate_user, owner);
+            protocol.serve(Connection { socket, peer, auth, shutdown_rx }).await;
+        };
+        tokio::spawn(async move {
+            tokio::select! {
+                () = serve_connection => {}
+                () = admission.displaced() => {}
+            }
         });
     }
 

@@ -1,6 +1,9 @@
 //! Receives request bodies, within limits on their size, their time and the gateway's memory.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    time::Duration,
+};
 
 use axum::{
     body::Body,
@@ -8,6 +11,7 @@ use axum::{
 };
 use bytes::Bytes;
 use http_body_util::BodyExt as _;
+use thiserror::Error;
 use tokio::{
     sync::{AcquireError, OwnedSemaphorePermit, Semaphore},
     time::timeout,
@@ -17,8 +21,9 @@ use super::error_response::HttpError;
 
 /// Maximum size of a request body in bytes. A body becomes one batch, which also needs room for keys and framing.
 const BODY_BYTES_MAX: usize = 768 << 10;
-/// Maximum total size in KiB of the request bodies in memory. Further requests wait.
-const BODIES_KIB_MAX: usize = 512 << 10;
+/// Maximum total size in bytes of the request bodies in memory.
+const BODIES_BYTES_MAX: usize = 512 << 20;
+const BODIES_KIB_MAX: usize = BODIES_BYTES_MAX >> 10;
 /// One user's share of `BODIES_KIB_MAX`, in KiB. The per-user limit keeps a slow sender, which may not even have write
 /// permission, from blocking other users.
 pub(crate) const BODIES_KIB_PER_USER: usize = BODIES_KIB_MAX / 4;
@@ -31,15 +36,79 @@ const DISCARD_BYTES_MAX: usize = 64 << 20;
 const BODY_MEMORY_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The memory budgets that a user's request bodies count against. One permit is 1 KiB.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct BodyMemory {
     user_budget: Arc<Semaphore>,
     gateway_budget: Arc<Semaphore>,
 }
 
+/// No memory is free for a request body.
+#[derive(Debug, Error)]
+#[error(
+    "this gateway has too many messages in memory: its limit is {} MiB, and {} MiB per user. Send fewer \
+     requests at once",
+    BODIES_KIB_MAX >> 10,
+    BODIES_KIB_PER_USER >> 10
+)]
+pub(crate) struct BodyMemoryExhausted;
+
+/// Counts a body of unknown length against the budgets as it arrives. The first KiB is free. Cheap to clone.
+///
+/// The meter of a stream holds memory for the largest message, because the stream's buffers keep their capacity.
+#[derive(Clone, Debug)]
+pub(crate) struct BodyMeter(Arc<Mutex<MeteredBytes>>);
+
+#[derive(Debug)]
+struct MeteredBytes {
+    budgets: BodyMemory,
+    /// The bytes received of the current message.
+    count: usize,
+    held_kib: usize,
+    permits: Vec<OwnedSemaphorePermit>,
+}
+
+impl MeteredBytes {
+    fn hold_at_least(&mut self, bytes: usize) -> Result<(), BodyMemoryExhausted> {
+        let kib = (bytes >> 10).saturating_sub(self.held_kib);
+        if kib > 0 {
+            let acquire = |budget: &Arc<Semaphore>| {
+                Arc::clone(budget).try_acquire_many_owned(kib as u32).or(Err(BodyMemoryExhausted))
+            };
+            self.permits
+                .extend([acquire(&self.budgets.user_budget)?, acquire(&self.budgets.gateway_budget)?]);
+            self.held_kib += kib;
+        }
+        Ok(())
+    }
+}
+
+impl BodyMeter {
+    fn lock(&self) -> MutexGuard<'_, MeteredBytes> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Counts further bytes. It does not wait for memory, because incomplete bodies would wait for each other.
+    pub(crate) fn add(&self, bytes: usize) -> Result<(), BodyMemoryExhausted> {
+        let mut metered = self.lock();
+        let count = metered.count + bytes;
+        metered.count = count;
+        metered.hold_at_least(count)
+    }
+
+    /// Holds memory for a message of this many bytes after decompression.
+    pub(crate) fn hold_at_least(&self, bytes: usize) -> Result<(), BodyMemoryExhausted> {
+        self.lock().hold_at_least(bytes)
+    }
+
+    /// Starts counting the next message, which reuses the memory that the meter holds.
+    pub(crate) fn end_message(&self) {
+        self.lock().count = 0;
+    }
+}
+
 impl BodyMemory {
     /// Creates the gateway's budget. Its own user may use all of it.
-    pub(super) fn for_gateway() -> Self {
+    pub(crate) fn for_gateway() -> Self {
         Self {
             user_budget: Arc::new(Semaphore::new(BODIES_KIB_MAX)),
             gateway_budget: Arc::new(Semaphore::new(BODIES_KIB_MAX)),
@@ -52,6 +121,11 @@ impl BodyMemory {
             user_budget: Arc::new(Semaphore::new(BODIES_KIB_PER_USER)),
             gateway_budget: Arc::clone(&self.gateway_budget),
         }
+    }
+
+    pub(crate) fn meter(&self) -> BodyMeter {
+        let metered = MeteredBytes { budgets: self.clone(), count: 0, held_kib: 0, permits: Vec::new() };
+        BodyMeter(Arc::new(Mutex::new(metered)))
     }
 
     /// Reads a request body. The caller holds the returned memory permits until it has responded.
@@ -88,14 +162,7 @@ impl BodyMemory {
             Ok::<_, AcquireError>([own, Arc::clone(&self.gateway_budget).acquire_many_owned(kib).await?])
         };
         let permits = timeout(BODY_MEMORY_TIMEOUT, acquire).await.ok().and_then(Result::ok);
-        permits.ok_or_else(|| {
-            let all = BODIES_KIB_MAX >> 10;
-let per_user = BODIES_KIB_PER_USER >> 10;
-            HttpError::unavailable(format!(
-                "this gateway has too many messages in memory: its limit is {all} MiB, and {per_user} MiB per user. \
-                 Send fewer requests at once"
-            ))
-        })
+        permits.ok_or_else(|| HttpError::unavailable(BodyMemoryExhausted.to_string()))
     }
 }
 

@@ -12,6 +12,7 @@ use super::{
     error_response::{HttpError, format_error_chain},
     per_principal_clients::{AuthenticatedUser, PerPrincipal},
     request_body::BodyMemory,
+    tls::ReloadingAcceptor,
     watch_limit::WatchLimit,
 };
 
@@ -21,6 +22,9 @@ pub(crate) struct GatewayState {
     pub(crate) auth: Authenticator,
     /// The gateway itself. Requests that need no authentication run as this user.
     pub(crate) gateway_user: Arc<User>,
+    /// The memory for the requests of clients that have not authenticated yet.
+    pub(crate) anonymous_body_budget: BodyMemory,
+    pub(crate) tls: Option<ReloadingAcceptor>,
     users: PerPrincipal<Arc<User>>,
 }
 
@@ -28,7 +32,12 @@ impl GatewayState {
     pub(crate) fn new(auth: Authenticator, client: Client, watches_max: u16) -> Self {
         let users = PerPrincipal::new(client.config().clone());
         let gateway_user = User::new(None, client, watches_max, BodyMemory::for_gateway());
-        Self { auth, gateway_user, users }
+        let anonymous_body_budget = gateway_user.request_body_budget.for_user();
+        Self { auth, gateway_user, anonymous_body_budget, tls: None, users }
+    }
+
+    pub(crate) fn with_tls(self, tls: Option<ReloadingAcceptor>) -> Self {
+        Self { tls, ..self }
     }
 
     /// Returns the user that a request runs as. A principal's first request connects to the brokers.

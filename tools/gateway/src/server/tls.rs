@@ -1,10 +1,10 @@
 //! The gateway's TLS settings, which are read again when their files change, and client certificates as principals.
 
 use std::{
-    fs, io,
+    fmt, fs, io,
     os::unix::fs::MetadataExt as _,
     path::{Path, PathBuf},
-    sync::Arc,
+    sync::{Arc, Mutex, PoisonError},
 };
 
 use rustls::{
@@ -12,7 +12,10 @@ use rustls::{
     pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject as _},
     server::WebPkiClientVerifier,
 };
-use sequor_transport::certificate::common_name;
+use sequor_transport::{
+    certificate::{ca_expiry_unix_secs, chain_expiry_unix_secs, common_name},
+    client_certificates::{CertificateInUse, ClientCertificates},
+};
 use tokio_rustls::TlsAcceptor;
 
 use super::{auth::validate_principal_name, per_principal_clients::AuthenticatedUser};
@@ -29,7 +32,7 @@ pub(crate) struct TlsPaths {
 /// The inode, size and change time of each file, or `None` for a file that is missing.
 type FileVersions = Vec<Option<(u64, u64, i64, i64)>>;
 
-fn invalid_file_error(path: &Path, error: &dyn std::fmt::Display) -> io::Error {
+fn invalid_file_error(path: &Path, error: &dyn fmt::Display) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, format!("{}: {error}", path.display()))
 }
 
@@ -46,17 +49,20 @@ impl TlsPaths {
         [&self.cert, &self.key].into_iter().chain(&self.client_ca).map(version).collect()
     }
 
-    fn load_acceptor(&self) -> io::Result<TlsAcceptor> {
+    fn load(&self) -> io::Result<LoadedFiles> {
         #[expect(
             deprecated,
             reason = "rustls calls its provider on ring deprecated, because it has no post-quantum exchange"
         )]
         let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let mut client_ca_expires = None;
         let verifier = match &self.client_ca {
             None => WebPkiClientVerifier::no_client_auth(),
             Some(path) => {
                 let mut roots = RootCertStore::empty();
-                for ca in read_certificates(path)? {
+                let authorities = read_certificates(path)?;
+                client_ca_expires = ca_expiry_unix_secs(&authorities);
+                for ca in authorities {
                     roots.add(ca).map_err(|error| invalid_file_error(path, &error))?;
                 }
                 // A client without a certificate can still use a bearer token.
@@ -67,6 +73,7 @@ impl TlsPaths {
         };
 
         let chain = read_certificates(&self.cert)?;
+        let server_expires = chain_expiry_unix_secs(&chain);
         let key =
             PrivateKeyDer::from_pem_file(&self.key).map_err(|error| invalid_file_error(&self.key, &error))?;
         let mut config = ServerConfig::builder_with_provider(provider)
@@ -74,36 +81,75 @@ impl TlsPaths {
             .and_then(|config| config.with_client_cert_verifier(verifier).with_single_cert(chain, key))
             .map_err(|error| invalid_file_error(&self.cert, &error))?;
         config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
-        Ok(TlsAcceptor::from(Arc::new(config)))
+        let expiries = FileExpiries { server: server_expires, client_ca: client_ca_expires };
+        Ok(LoadedFiles { acceptor: TlsAcceptor::from(Arc::new(config)), expiries })
     }
 }
 
-/// A TLS acceptor that follows its files, so that a renewed certificate needs no restart.
-pub(crate) struct ReloadingAcceptor {
-    paths: TlsPaths,
-    loaded_file_versions: FileVersions,
+/// When the certificates in the gateway's files expire, in seconds since the Unix epoch.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct FileExpiries {
+    pub(super) server: Option<u64>,
+    pub(super) client_ca: Option<u64>,
+}
+
+#[derive(Clone)]
+struct LoadedFiles {
     acceptor: TlsAcceptor,
+    expiries: FileExpiries,
+}
+
+/// A TLS acceptor that follows its files, so that a renewed certificate needs no restart. Clones share their state.
+#[derive(Clone)]
+pub(crate) struct ReloadingAcceptor {
+    paths: Arc<TlsPaths>,
+    loaded: Arc<Mutex<(FileVersions, LoadedFiles)>>,
+    pub(super) client_certificates: ClientCertificates,
+}
+
+impl fmt::Debug for ReloadingAcceptor {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("ReloadingAcceptor").field("paths", &self.paths).finish_non_exhaustive()
+    }
 }
 
 impl ReloadingAcceptor {
     /// # Errors
     /// Fails if a file cannot be read, if a certificate or the key is invalid, or if the two do not match.
     pub(crate) fn new(paths: TlsPaths) -> io::Result<Self> {
-        Ok(Self { loaded_file_versions: paths.read_file_versions(), acceptor: paths.load_acceptor()?, paths })
+        let loaded = Arc::new(Mutex::new((paths.read_file_versions(), paths.load()?)));
+        Ok(Self { paths: Arc::new(paths), loaded, client_certificates: ClientCertificates::default() })
     }
 
-    /// Returns the acceptor for a new connection. While the files are invalid, as they are between the renewal of the
-    /// certificate and that of its key, it is the last valid one.
-    pub(super) fn current_acceptor(&mut self) -> TlsAcceptor {
+    /// Returns the content of the files. While they are invalid, as they are between the renewal of the certificate and
+    /// that of its key, it is the last valid content.
+    fn reload_if_changed(&self) -> LoadedFiles {
+        let mut loaded = self.loaded.lock().unwrap_or_else(PoisonError::into_inner);
+        let (loaded_versions, files) = &mut *loaded;
         let versions = self.paths.read_file_versions();
-        if versions != self.loaded_file_versions {
-            self.loaded_file_versions = versions;
-            match self.paths.load_acceptor() {
-                Ok(acceptor) => self.acceptor = acceptor,
+        if versions != *loaded_versions {
+            *loaded_versions = versions;
+            match self.paths.load() {
+                Ok(reloaded) => *files = reloaded,
                 Err(error) => tracing::warn!("still using the previous certificate: {error}"),
             }
         }
-        self.acceptor.clone()
+        files.clone()
+    }
+
+    /// Returns the acceptor for a new connection.
+    pub(super) fn current_acceptor(&self) -> TlsAcceptor {
+        self.reload_if_changed().acceptor
+    }
+
+    pub(super) fn current_expiries(&self) -> FileExpiries {
+        self.reload_if_changed().expiries
+    }
+
+    /// Tracks the expiry of a connection's client certificate, if it has one, until the result is dropped.
+    pub(super) fn track_client_certificate(&self, connection: &ServerConnection) -> Option<CertificateInUse> {
+        let chain = connection.peer_certificates()?;
+        Some(self.client_certificates.register(common_name(chain.first()?)?, chain_expiry_unix_secs(chain)?))
     }
 }
 

@@ -63,6 +63,11 @@ pub(crate) const CONSOLE_PATH: &str = "/page/console";
 /// URL path to which the web UI posts button presses.
 pub(crate) const BUTTON_PATH: &str = "/page/press";
 
+/// Returns whether the path belongs to the web UI.
+pub(crate) fn is_web_ui_path(path: &str) -> bool {
+    is_static_file(path) || path.starts_with("/page/")
+}
+
 /// The state that all open web UI tabs share.
 #[derive(Debug)]
 pub(crate) struct WebUi {
@@ -73,10 +78,10 @@ pub(crate) struct WebUi {
     /// Signals that a button was pressed, so that the overview is refreshed immediately.
     button_pressed: Arc<Notify>,
     /// Overview feeds, by user.
-    overview_feeds: SharedFeeds<Option<Arc<str>>>,
+    overview_feeds: SharedFeeds<()>,
     /// Record feeds, by user and producer name prefix.
-    record_feeds: SharedFeeds<(Option<Arc<str>>, String)>,
-    key_feeds: SharedFeeds<(Option<Arc<str>>, key_browser::KeyFilter)>,
+    record_feeds: SharedFeeds<String>,
+    key_feeds: SharedFeeds<key_browser::KeyFilter>,
 }
 
 impl WebUi {
@@ -114,7 +119,7 @@ impl WebUi {
             .subscribe(feed_key, |sender| publish_view::<KeysView>(client.clone(), keys, sender))?;
         let dev = self.dev_cluster_dir.clone();
         let pressed = Arc::clone(&self.button_pressed);
-        let overviews = self.overview_feeds.subscribe(name.clone(), |sender| {
+        let overviews = self.overview_feeds.subscribe((name.clone(), ()), |sender| {
             cluster_status_feed::publish_overviews(client.clone(), dev, pressed, sender)
         })?;
         let lines = stream::select(

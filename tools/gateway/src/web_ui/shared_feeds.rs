@@ -11,7 +11,7 @@ use std::{
 use bytes::Bytes;
 use tokio::{sync::watch, time::sleep};
 
-use crate::server::error_response::HttpError;
+use crate::server::{error_response::HttpError, shared_limit::SharedLimit};
 
 /// Maximum number of distinct feeds at one time.
 const FEEDS_MAX: usize = 256;
@@ -19,13 +19,20 @@ const FEEDS_MAX: usize = 256;
 /// updates of its other feeds.
 const LINGER: Duration = Duration::from_secs(2);
 
-/// The running feeds by key. Each holds its latest line, which is empty until the first update.
+/// A user, which is `None` for the gateway itself, and a filter.
+type FeedKey<K> = (Option<Arc<str>>, K);
+
+/// The running feeds of one kind.
 #[derive(Debug)]
-pub(super) struct SharedFeeds<K>(Arc<Mutex<HashMap<K, watch::Sender<Bytes>>>>);
+pub(super) struct SharedFeeds<K> {
+    /// Each holds its latest line, which is empty until the first update.
+    senders: Arc<Mutex<HashMap<FeedKey<K>, watch::Sender<Bytes>>>>,
+    limit: Arc<SharedLimit>,
+}
 
 impl<K> Default for SharedFeeds<K> {
     fn default() -> Self {
-        Self(Arc::default())
+        Self { senders: Arc::default(), limit: SharedLimit::new("filters of the web UI", FEEDS_MAX) }
     }
 }
 
@@ -33,28 +40,25 @@ impl<K: Clone + Eq + Hash + Send + 'static> SharedFeeds<K> {
     /// Subscribes to the feed for `key`. For the first subscriber, spawns `read` to produce the feed.
     ///
     /// # Errors
-    /// Returns 503 if there are already `FEEDS_MAX` feeds.
+    /// Returns 503 if the user has its whole share of `FEEDS_MAX`.
     pub(super) fn subscribe<F: Future<Output = ()> + Send + 'static>(
         &self,
-        key: K,
+        key: FeedKey<K>,
         read: impl FnOnce(watch::Sender<Bytes>) -> F,
     ) -> Result<watch::Receiver<Bytes>, HttpError> {
-        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all = self.senders.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(sender) = all.get(&key) {
             return Ok(sender.subscribe());
         }
 
-        if all.len() >= FEEDS_MAX {
-            let text = format!(
-                "the web UI has reached its limit of {FEEDS_MAX} distinct filters or users on this gateway: close \
-                 some tabs"
-            );
-            return Err(HttpError::new(503, text).with_header("retry-after", 5));
-        }
+        let permit = self.limit.acquire(key.0.clone(), 1);
+        let permit = permit.map_err(|full| {
+            HttpError::new(503, format!("{full}: close some tabs")).with_header("retry-after", 5)
+        })?;
 
         let (sender, receiver) = watch::channel(Bytes::new());
         all.insert(key.clone(), sender.clone());
-        let all = Arc::clone(&self.0);
+        let all = Arc::clone(&self.senders);
         let mut reading = Box::pin(read(sender.clone()));
         tokio::spawn(async move {
             loop {
@@ -71,6 +75,7 @@ impl<K: Clone + Eq + Hash + Send + 'static> SharedFeeds<K> {
                 let mut all = all.lock().unwrap_or_else(PoisonError::into_inner);
                 if has_ended || sender.is_closed() {
                     all.remove(&key);
+                    drop(permit);
                     return;
                 }
             }
@@ -103,19 +108,19 @@ mod tests {
             sender.send_replace("line".into());
             pending::<()>().await;
         };
-        let first = feeds.subscribe(0, read).unwrap();
+        let first = feeds.subscribe((None, 0), read).unwrap();
         let mut second =
-            feeds.subscribe(0, |_| async { unreachable!("the feed is already running") }).unwrap();
+            feeds.subscribe((None, 0), |_| async { unreachable!("the feed is already running") }).unwrap();
         drop(first);
         assert_eq!(*second.wait_for(|line| !line.is_empty()).await.unwrap(), "line");
         assert_eq!(ended.try_recv(), Err(oneshot::error::TryRecvError::Empty));
 
         drop(second);
         sleep(LINGER / 2).await;
-        drop(feeds.subscribe(0, |_| async { unreachable!("the feed is still running") }).unwrap());
+        drop(feeds.subscribe((None, 0), |_| async { unreachable!("the feed is still running") }).unwrap());
         assert!(ended.await.is_err());
 
-        let all: Vec<_> = (0..=FEEDS_MAX).map(|key| feeds.subscribe(key, |_| pending())).collect();
+        let all: Vec<_> = (0..=FEEDS_MAX).map(|key| feeds.subscribe((None, key), |_| pending())).collect();
         assert_eq!(
             all.iter().position(Result::is_err),
             Some(FEEDS_MAX),

@@ -111,7 +111,11 @@ impl EventWriter {
 fn is_denied_by_acl_or_quota(error: &KvError) -> bool {
     matches!(
         error.rejection(),
-        Some(Rejection::PermissionDenied { .. } | Rejection::StorageQuotaExceeded { .. })
+        Some(
+            Rejection::PermissionDenied { .. }
+                | Rejection::StorageQuotaExceeded { .. }
+                | Rejection::ShareExceeded { .. }
+        )
     )
 }
 

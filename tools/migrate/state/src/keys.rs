@@ -2,17 +2,17 @@
 
 use sequor_client::{
     protocol::{ClusterId, Token},
-    stored::{Counter, KeyKind, Namespace, StoredType, StoredValue},
+    stored::{Counter, KeyKind, Namespace, StoredType, StoredValue, kinds},
 };
 use sequor_jobs::chunked_value::ValuePart;
 use serde::{Deserialize, Serialize};
 
 /// The namespace of migration sets.
-pub const NAMESPACE: Namespace = Namespace::new("migrate");
+pub const NAMESPACE: Namespace = SCRIPT.namespace();
 
 pub(crate) const CLUSTERS: KeyKind = NAMESPACE.kind("clusters");
 pub(crate) const NEXT_RANK: KeyKind = NAMESPACE.kind("next-rank");
-pub(crate) const SCRIPT: KeyKind = NAMESPACE.kind("script");
+pub(crate) const SCRIPT: KeyKind = kinds::MIGRATION_SCRIPT;
 pub(crate) const DATABASE: KeyKind = NAMESPACE.kind("database");
 pub(crate) const APPLIED: KeyKind = NAMESPACE.kind("applied");
 pub(crate) const STARTED: KeyKind = NAMESPACE.kind("started");

@@ -20,7 +20,7 @@ mod keys;
 mod runner;
 mod script;
 
-use std::time::Duration;
+use std::{collections::BTreeSet, time::Duration};
 
 use bytes::Bytes;
 use sequor_client::{
@@ -169,7 +169,7 @@ impl Migrator {
 
     /// Publishes `scripts` in the given order, after the existing ones, and returns the number added. Identical scripts
     /// keep their position. A modified script replaces its published version if no runner has started it, or if it is
-    /// repeatable.
+    /// repeatable. Replacing a script requires the ACL rule `manage migrate NAME`.
     ///
     /// # Errors
     ///
@@ -295,11 +295,17 @@ impl Migrator {
     pub async fn migrations(&self) -> Result<Vec<Migration>, KvError> {
         let kv = self.client.kv();
         let all = kv.all(RangeQuery::new(SCRIPT.range_for_name(&self.name))).await?;
+        let mut names = BTreeSet::new();
         let migration = |(item, value): (KeyValue, Bytes)| {
             let rank = SCRIPT.parse(&item.key).and_then(|(_, suffix)| parse_decimal(suffix));
+            let rank = rank.filter(|rank| item.key == self.script_key(*rank));
             let rank = rank.ok_or_else(|| DecodeError::malformed(&item.key))?;
-            let script =
-                MigrationScript::from_bytes(&value).map_err(|kind| DecodeError { key: item.key, kind })?;
+            let script = MigrationScript::from_bytes(&value)
+                .map_err(|kind| DecodeError { key: item.key.clone(), kind })?;
+            // Otherwise a client that may only publish new scripts could shadow a published one.
+            if !names.insert(script.name.clone()) {
+                return Err(DecodeError::malformed(&item.key).into());
+            }
             Ok(Migration { rank, script, revision: item.modified })
         };
         let values = chunked_value::reassemble(all.page.items)?;

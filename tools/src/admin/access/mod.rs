@@ -1,5 +1,6 @@
 //! `sequor access`: manages ACL rules and quotas. `client/protocol/src/acl` documents the rules.
 
+mod release;
 mod required_acl_rule;
 
 use std::ffi::OsString;
@@ -8,6 +9,7 @@ use sequor_cli_common::{
     connection,
     exit_codes::{CliError, CliExitCode},
     global_flags::{GlobalArgs, OutputFormat},
+    reports::decode_errors,
     terminal::{
         buffered_stdout::{self, BufferedStdout},
         cluster_wait_notice::{self, WaitNoticeDelay},
@@ -34,23 +36,24 @@ Rules:
   admin                         do everything
   read state                    see everything that `sequor status`, `check` and the lists show
   read log                      read all records
-  append log                    append records without a producer name
-  append producer:billing/*     append as these producers
+  append log                    append records without a topic
+  append producer:billing/*     use these producer names. The records also need one of the other `append` rules
   read topic:orders             read these topics
   append topic:orders/*         append to these topics, and create them
   manage topic:orders           create, alter, trim and delete these topics
-  topic-group billing           use these consumer groups, without `read log`
   read keys:invoices/           read and watch the keys with this prefix
   write keys:invoices/          read, write and delete the keys with this prefix
   compact                       compact the old versions of all keys
   lock deploy                   acquire this lock, or take part in this election
-  group billing                 join this consumer group, and read the log
+  fence keys:deploy/            fence these keys, or topic:NAME, producer:NAME or log, and use the fencing token
+  group billing                 join this consumer group. Reading and appending need their own rules
   ids orders                    allocate unique IDs
   once bills/*                  run the tasks whose names start with bills/
   job nightly                   run this job
-  migrate shop                  publish and run these schema migrations
+  migrate shop                  publish new scripts of these schema migrations, and run them
   reboot-lock fleet             reboot machines of this fleet
-  cron nightly                  change this schedule. A cron worker needs `cron *`
+  cron nightly                  see, cancel and resolve the runs of this schedule. A cron worker needs `cron *`
+  manage cron nightly           also add, change and delete it. Likewise `manage group`, `ids` and `migrate`
   gateway *                     store the state of a gateway
   example.billing eu            use this object of a third-party extension, whose namespace has a dot
   impersonate shop-*            send requests on behalf of these principals, as a gateway does
@@ -63,12 +66,13 @@ Quotas grant no access. Each broker counts requests, bytes and connections separ
   limit connections:20          maximum number of connections
   limit leases:100              maximum number of leases, locks and anonymous producers
   limit keys:100MB              maximum total size of the keys that it may write, including values
+  limit records:10GB            maximum stored size of the retained records that it has written
 
 Examples:
-  sequor access grant billing 'append producer:billing/*, write keys:invoices/, group billing'
+  sequor access grant billing 'read topic:orders, group billing, write keys:invoices/'
   sequor access explain billing 'write keys:invoices/7'
   sequor access grant billing 'limit requests:100/s'
-  sequor access revoke billing 'read log'")]
+  sequor access revoke billing 'read topic:orders'")]
 pub(crate) struct AccessArgs {
     #[command(subcommand)]
     command: AccessCommand,
@@ -79,7 +83,7 @@ enum AccessCommand {
     /// Grant ACL rules to a client, in addition to its existing ones.
     #[command(after_help = "\
 Examples:
-  sequor access grant billing 'append producer:billing/*, read log'
+  sequor access grant billing 'append topic:invoices, append producer:billing/*'
   sequor access grant ops admin")]
     Grant {
         /// The name in the client's certificate.
@@ -103,6 +107,8 @@ Examples:
         #[arg(long, conflicts_with = "rules")]
         all: bool,
     },
+    /// Release the leases, locks, fences and other shared resources of a revoked client.
+    Release(release::ReleaseArgs),
     /// List the ACL rules of all clients, or of one.
     #[command(after_help = "\
 Examples:
@@ -135,8 +141,8 @@ Examples:
     },
     /// Show the audit log: changes to rules, members and schedules, and permanent deletions.
     #[command(after_help = "\
-The brokers record each audit entry atomically with its change, and keep the newest 10,000. No client can modify the \
-audit log.
+The brokers record each audit entry atomically with its change, and keep the newest 10,000 of administrators and the \
+newest 1,000 of each other client. No client can modify the audit log.
 
 Examples:
   sequor access history
@@ -172,7 +178,9 @@ fn parse_rule(text: &str) -> Result<AclRule, String> {
 /// Parses a rule to grant. The brokers accept any namespace, so a misspelt one would silently grant nothing useful.
 fn parse_rule_to_grant(text: &str) -> Result<AclRule, String> {
     match parse_rule(text)? {
-        AclRule::Use { namespace, .. } if !namespace.contains('.') && !NAMESPACES.contains(&&*namespace) => {
+        AclRule::Use { namespace, .. } | AclRule::Manage { namespace, .. }
+            if !namespace.contains('.') && !NAMESPACES.contains(&&*namespace) =>
+        {
             Err(format!(
                 "`{namespace}` is not a namespace of sequor: {}. That of a third-party extension contains a dot",
                 NAMESPACES.join(", ")
@@ -192,10 +200,14 @@ pub(crate) async fn run(
         match args.command {
             AccessCommand::Grant { client, rules } => Ok(connected.acls().grant(&client, &rules).await?),
             AccessCommand::Revoke { client, rules, all } => revoke(&connected, &client, rules, all).await,
+            AccessCommand::Release(args) => release::release(&connected, args).await,
             AccessCommand::List { client, output } => list_acls(&connected, client.as_deref(), output).await,
             AccessCommand::Explain { client, rule, command } => {
-                let rule = rule.map_or_else(|| required_acl_rule::required_rule(program, &command), Ok)?;
-                explain_access(&connected, &client, &rule).await
+                let rules = match rule {
+                    Some(rule) => vec![rule],
+                    None => required_acl_rule::required_rules(program, &command)?,
+                };
+                explain_access(&connected, &client, &rules).await
             }
             AccessCommand::History { limit, since, output } => {
                 print_acl_history(&connected, limit, since, output).await
@@ -218,7 +230,7 @@ async fn revoke(connected: &Client, client: &str, rules: Vec<AclRule>, all: bool
     }
 
     // Only the notices need the other rules, so a failed listing must not prevent the revocation.
-    let mut remaining = connected.acls().list().await.unwrap_or_default().remove(client).unwrap_or_default();
+    let mut remaining = fetch_rules(connected, client).await.unwrap_or_default();
     connected.acls().revoke(client, &rules).await?;
     remaining.retain(|rule| !rules.contains(rule));
     for rule in rules.iter().filter(|rule| !matches!(rule, AclRule::Limit(..))) {
@@ -228,6 +240,13 @@ async fn revoke(connected: &Client, client: &str, rules: Vec<AclRule>, all: bool
         }
     }
     Ok(())
+}
+
+/// Returns the rules of a client that this program understands.
+async fn fetch_rules(connected: &Client, client: &str) -> Result<Vec<AclRule>, CliError> {
+    let all = connected.acls().list().await?;
+    decode_errors::warn_incomplete(all.decode_errors.iter().filter(|it| it.object_name() == Some(client)));
+    Ok(all.items.into_iter().find(|(name, _)| name == client).map(|(_, rules)| rules).unwrap_or_default())
 }
 
 /// Returns the rules that together allow everything that `wanted` allows, as text. Returns `None` if they do not cover
@@ -245,7 +264,11 @@ async fn list_acls(connected: &Client, only: Option<&str>, format: OutputFormat)
     let mut output = BufferedStdout::new();
     let mut table = Table::new(["client", "rule"]);
     let rules = connected.acls().list().await?;
-    for (client, rules) in rules.iter().filter(|(client, _)| only.is_none_or(|only| only == **client)) {
+    let is_wanted = |client: &str| only.is_none_or(|only| only == client);
+    decode_errors::warn_incomplete(
+        rules.decode_errors.iter().filter(|it| it.object_name().is_none_or(is_wanted)),
+    );
+    for (client, rules) in rules.items.iter().filter(|(client, _)| is_wanted(client)) {
         for rule in rules.iter().map(ToString::to_string) {
             match format {
                 OutputFormat::Json => output.push_json(&AclRuleJson { client, rule }),
@@ -272,12 +295,14 @@ async fn print_acl_history(
         None => connected.acls().audit_log(limit).await?,
         Some(since) => {
             let since_ms = since.to_unix_ms(connected.time_ms().await?);
-            let all = connected.acls().audit_log(u32::MAX).await?;
-            all.into_iter().filter(|audited| audited.at_ms >= since_ms).collect()
+            let mut all = connected.acls().audit_log(u32::MAX).await?;
+            all.items.retain(|audited| audited.at_ms >= since_ms);
+            all
         }
     };
 
-    for audited in changes {
+    decode_errors::warn_incomplete(&changes.decode_errors);
+    for audited in changes.items {
         match format {
             OutputFormat::Json => output.push_json(&audited),
             OutputFormat::Table => {
@@ -297,8 +322,8 @@ async fn print_acl_history(
     output.flush().await
 }
 
-async fn explain_access(connected: &Client, client: &str, wanted: &AclRule) -> Result<(), CliError> {
-    if let AclRule::Limit(..) = wanted {
+async fn explain_access(connected: &Client, client: &str, wanted: &[AclRule]) -> Result<(), CliError> {
+    if let [AclRule::Limit(..)] = wanted {
         return Err(CliExitCode::Usage.with_message(
             "cannot explain access for a quota: a quota grants no access. `sequor access list` shows the \
              quotas of a client",
@@ -308,13 +333,21 @@ async fn explain_access(connected: &Client, client: &str, wanted: &AclRule) -> R
         return buffered_stdout::print(&format!("yes: {ADMINISTRATOR} may do everything\n"));
     }
 
-    let rules = connected.acls().list().await?.remove(client).unwrap_or_default();
-    match format_covering_rules(&rules, wanted) {
-        Some(by) => {
-            buffered_stdout::print(&sanitize_lines(&format!("yes: {client} has `{wanted}` through {by}\n")))
+    let rules = fetch_rules(connected, client).await?;
+    let mut allowed = String::new();
+    let mut missing = Vec::new();
+    for rule in wanted {
+        match format_covering_rules(&rules, rule) {
+            Some(by) => allowed += &format!("yes: {client} has `{rule}` through {by}\n"),
+            None => missing.push(rule.to_string()),
         }
-        None => Err(CliExitCode::NotAllowed.with_message(format!(
-            "no: {client} lacks the rule `{wanted}`. Grant it with `sequor access grant {client} '{wanted}'`"
-        ))),
     }
+    if missing.is_empty() {
+        return buffered_stdout::print(&sanitize_lines(&allowed));
+    }
+
+    let missing = missing.join(", ");
+    Err(CliExitCode::NotAllowed.with_message(format!(
+        "no: {client} lacks `{missing}`. Run `sequor access grant {client} '{missing}'`"
+    )))
 }

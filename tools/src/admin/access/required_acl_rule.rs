@@ -1,7 +1,7 @@
-//! Maps a command line to the ACL rule that it needs, for `sequor access explain NAME -- COMMAND`.
+//! Maps a command line to the ACL rules that it needs, for `sequor access explain NAME -- COMMAND`.
 //!
-//! `tools/tests/access_control.rs` runs each supported command against real brokers, once with exactly the derived rule
-//! and once without it. For other commands, the rule cannot be derived from the arguments.
+//! `tools/tests/access_control.rs` runs each supported command against real brokers, once with exactly the derived
+//! rules and once without its main one. For other commands, the rules cannot be derived from the arguments.
 
 use std::ffi::OsString;
 
@@ -12,33 +12,33 @@ use sequor_cli_common::{
 };
 use sequor_client::protocol::AclRule;
 
-/// The rule templates of each command. `{key}` stands for the argument with that name. The first template whose
-/// argument is given applies.
+/// The rules of each command. `{key}` stands for the argument with that name. Of the alternatives that `|` separates,
+/// the first whose argument is given applies. If there is none, the command does not need that rule.
 const RULE_TEMPLATES: &[(&str, &[&str])] = &[
-    ("append", &["append topic:{topic}", "append producer:{producer}", "append log"]),
-    ("tail", &["read topic:{topic}", "read log"]),
+    ("append", &["append topic:{topic}|append log", "append producer:{producer}"]),
+    ("tail", &["read topic:{topic}|read log"]),
     ("topic create", &["manage topic:{name}"]),
     ("topic list", &["read state"]),
     ("kv put", &["write keys:{key}"]),
-    ("kv get", &["read keys:{key}", "read keys:{prefix}"]),
-    ("kv del", &["write keys:{key}", "write keys:{prefix}"]),
+    ("kv get", &["read keys:{key}|read keys:{prefix}"]),
+    ("kv del", &["write keys:{key}|write keys:{prefix}"]),
     ("lock", &["lock {name}"]),
     ("elect", &["lock {name}"]),
     ("once", &["once {name}"]),
     ("ids allocate", &["ids {name}"]),
-    ("consumer run", &["group {group}"]),
+    ("consumer run", &["group {group}", "read topic:{topic}|read log"]),
     ("reboot-lock take", &["reboot-lock {fleet}"]),
-    ("cron add", &["cron {name}"]),
+    ("cron add", &["manage cron {name}"]),
     ("producer list", &["read state"]),
     ("access history", &["read state"]),
     ("trim", &["admin"]),
 ];
 
-/// Returns the ACL rule that a command line needs. `command` does not include the program name.
+/// Returns the ACL rules that a command line needs. `command` does not include the program name.
 ///
 /// # Errors
-/// Fails if the command line is invalid, or if the rule cannot be derived from its arguments.
-pub(super) fn required_rule(program: clap::Command, command: &[OsString]) -> Result<AclRule, CliError> {
+/// Fails if the command line is invalid, or if the rules cannot be derived from its arguments.
+pub(super) fn required_rules(program: clap::Command, command: &[OsString]) -> Result<Vec<AclRule>, CliError> {
     let line = [OsString::from("sequor")].into_iter().chain(command.iter().cloned());
     let matches = program.try_get_matches_from(line);
     let matches = matches.map_err(|error| CliExitCode::Usage.with_message(error.to_string().trim_end()))?;
@@ -50,14 +50,16 @@ pub(super) fn required_rule(program: clap::Command, command: &[OsString]) -> Res
     }
 
     let name = name.trim_start();
-    // A command with `--fence` needs a second ACL rule, and so does a named producer that appends to a topic.
+    // The rules for `--fence` depend on each scope, and on what the command writes to it.
     let has = |argument| arg_value(arguments, argument).is_some();
     let searches_prefix =
         has("since") && arg_value(arguments, "topic").is_some_and(|topic| topic.ends_with('*'));
-    let is_simple = !(has("fence") || searches_prefix || name == "append" && has("topic") && has("producer"));
+    let is_simple = !(has("fence") || searches_prefix);
     let known = RULE_TEMPLATES.iter().find(|(command, _)| *command == name && is_simple);
-    let rule = known.and_then(|(_, rules)| rules.iter().find_map(|rule| fill_rule_template(rule, arguments)));
-    rule.and_then(|rule| rule.parse().ok()).ok_or_else(|| {
+    let fill = |template: &&str| template.split('|').find_map(|rule| fill_rule_template(rule, arguments));
+    let rules =
+        known.and_then(|(_, rules)| rules.iter().filter_map(fill).map(|rule| rule.parse().ok()).collect());
+    rules.filter(|rules: &Vec<_>| !rules.is_empty()).ok_or_else(|| {
         let known: Vec<_> = RULE_TEMPLATES.iter().map(|(command, _)| *command).collect();
         CliExitCode::Usage.with_message(format!(
             "cannot derive the rules that `{}` needs from its arguments. Give a rule instead of the command. \
@@ -88,8 +90,8 @@ mod tests {
 
     fn rule_for_command_line(line: &str) -> Result<String, String> {
         let words: Vec<_> = line.split(' ').map(OsString::from).collect();
-        required_rule(Cli::command(), &words)
-            .map(|rule| rule.to_string())
+        required_rules(Cli::command(), &words)
+            .map(|rules| rules.iter().map(ToString::to_string).collect::<Vec<_>>().join(", "))
             .map_err(|failure| failure.to_string())
     }
 
@@ -97,7 +99,8 @@ mod tests {
     fn required_rule_depends_on_the_arguments() {
         for (line, expected) in [
             ("append lines.txt", "append log"),
-            ("append --producer billing/1 lines.txt", "append producer:billing/1"),
+            ("append --producer billing/1 lines.txt", "append log, append producer:billing/1"),
+            ("consumer run g --topic news -- cat", "group g, read topic:news"),
             ("kv get --prefix jobs/", "read keys:jobs/"),
             ("kv del --prefix jobs/", "write keys:jobs/"),
             ("reboot-lock take", "reboot-lock all"),

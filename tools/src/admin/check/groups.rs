@@ -8,8 +8,11 @@ use sequor_cli_common::{
 };
 use sequor_client::Client;
 
-use super::finding::{Finding, Severity};
-use crate::consumer::{GroupStatus, fetch_all_group_lags, fetch_group_statuses, format_ms_as_seconds};
+use super::{
+    extensions::undecodable_value_findings,
+    finding::{Finding, Severity},
+};
+use crate::consumer::{GroupStatus, fetch_group_statuses, format_ms_as_seconds};
 
 /// A group with members counts as stalled if it has pending records and processes none for this long.
 const STALL_THRESHOLD: Duration = Duration::from_mins(5);
@@ -17,10 +20,13 @@ const STALL_THRESHOLD: Duration = Duration::from_mins(5);
 /// Checks all consumer groups. `wait` is how long records may stay unprocessed in a group that has no members.
 pub(super) async fn check_groups(client: &Client, wait: Duration) -> Result<Vec<Finding>, CliError> {
     let mut groups = BTreeMap::<_, Vec<_>>::new();
-    for status in fetch_group_statuses(client, fetch_all_group_lags(client).await?).await? {
+    let lags = client.groups().lags().await?;
+    for status in fetch_group_statuses(client, lags.items).await? {
         groups.entry(status.lag.group.parent_or_own_name().to_owned()).or_default().push(status);
     }
-    Ok(groups.iter().flat_map(|(group_name, partitions)| check_group(group_name, partitions, wait)).collect())
+    let findings =
+        groups.iter().flat_map(|(group_name, partitions)| check_group(group_name, partitions, wait));
+    Ok(findings.chain(undecodable_value_findings(&lags.decode_errors)).collect())
 }
 
 /// Checks one group, given the status of each of its partitions.

@@ -11,13 +11,16 @@ use sequor_cli_common::{
         shell_quoting,
     },
 };
-use sequor_client::{Client, KvError, stored::DecodeError};
+use sequor_client::Client;
 use sequor_jobs::{
     JobRunSummary, ScheduleClient, ScheduleHealth, ScheduleStatus, ScheduledRunOutcome, SkipReason,
     TaskSummary, list_runs, unknown_tasks,
 };
 
-use super::finding::{Finding, Severity};
+use super::{
+    extensions::undecodable_value_findings,
+    finding::{Finding, Severity},
+};
 use crate::job::describe_run;
 
 /// Maximum number of tasks with an unknown outcome that get a finding of their own.
@@ -25,31 +28,19 @@ const TASKS_LISTED_MAX: usize = 5;
 
 /// Checks all jobs and schedules of the cluster.
 pub(super) async fn check_jobs_and_schedules(client: &Client) -> Result<Vec<Finding>, CliError> {
-    let run_findings =
-        list_runs(client, None).await.map(|runs| runs.iter().filter_map(check_stalled_job_run).collect());
-    let task_findings = unknown_tasks(client, "").await.map(|tasks| check_unknown_outcome_tasks(&tasks));
-    let mut findings = Vec::new();
-    for read in [run_findings, task_findings] {
-        match read {
-            Err(KvError::Decode(error)) => findings.push(undecodable_value_finding(&error)),
-            read => findings.extend(read?),
-        }
-    }
+    let runs = list_runs(client, None).await?;
+    let tasks = unknown_tasks(client, "").await?;
+    let mut findings: Vec<_> = runs.items.iter().filter_map(check_stalled_job_run).collect();
+    findings.extend(check_unknown_outcome_tasks(&tasks.items));
+    findings.extend(undecodable_value_findings(&[runs.decode_errors, tasks.decode_errors].concat()));
 
     let health = ScheduleClient::new(client).health().await?;
     if health == ScheduleHealth::default() {
         return Ok(findings);
     }
     let waiting = PendingRuns::load(client, None).await?;
-    findings.extend(
-        health
-            .pending_or_failing
-            .decode_errors
-            .iter()
-            .chain(&waiting.decode_errors)
-            .take(1)
-            .map(undecodable_value_finding),
-    );
+    findings.extend(undecodable_value_findings(&health.pending_or_failing.decode_errors));
+    findings.extend(undecodable_value_findings(&waiting.decode_errors));
     let schedule_findings = health
         .pending_or_failing
         .items
@@ -58,13 +49,6 @@ pub(super) async fn check_jobs_and_schedules(client: &Client) -> Result<Vec<Find
     findings
         .extend(check_schedules_can_run(&health, waiting.has_worker).into_iter().chain(schedule_findings));
     Ok(findings)
-}
-
-fn undecodable_value_finding(error: &DecodeError) -> Finding {
-    warning_finding(
-        format!("some jobs were not checked: {error}"),
-        "run `sequor check` again when the key is repaired",
-    )
 }
 
 /// Reports the tasks whose outcome is unknown.

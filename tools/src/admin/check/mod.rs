@@ -6,6 +6,7 @@
 //! Every finding includes advice. A transient finding, such as an election, disappears by the next check.
 
 mod backups;
+mod certificates;
 mod connections;
 mod disk_space;
 mod extensions;
@@ -15,16 +16,14 @@ mod id_sequences;
 mod jobs;
 mod memory;
 mod path_mtu;
+mod resources;
 mod transactions;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    path::Path,
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
-use rustls::pki_types::{CertificateDer, pem::PemObject as _};
-use sequor_broker::io::tls::certificate::{ca_expiry_unix_secs, chain_expiry_unix_secs};
 use sequor_cli_common::{
     cluster_status::{self, BrokerStatusRow, KnownBrokers, timeout_plus_round_trips},
     connection,
@@ -39,14 +38,12 @@ use sequor_cli_common::{
 };
 use sequor_client::{
     BrokerConnectionError, CarrierKind, Client, ConnectError, RelayRoute,
-    protocol::{
-        BrokerHealth, BrokerId, BrokerReadiness, CertificateKind, Member, OperationPanicCount, ResourceUsage,
-    },
+    protocol::{BrokerHealth, BrokerId, BrokerReadiness, Member, OperationPanicCount},
 };
 use serde::Serialize;
 use tokio::{task::JoinSet, time::sleep};
 
-use self::finding::{Finding, Severity, usage_severity};
+use self::finding::{Finding, Severity};
 
 /// The Nagios exit code for a check that could not determine the status.
 pub(crate) const UNKNOWN: u8 = 3;
@@ -138,7 +135,7 @@ async fn run_checks(args: &CheckArgs, global: &GlobalArgs) -> Result<CheckReport
     let mut config = connection::load_client_config(global)?;
     let timeout = cluster_status::apply_status_timeouts(&mut config);
     let tls = config.tls.files().expect("a context file has the paths of its certificates");
-    let mut findings = check_own_certificates(&tls.cert, &tls.ca, args.expiry_days);
+    let mut findings = certificates::check_own(&tls.cert, &tls.ca, args.expiry_days);
     let summary = match Client::connect(&config).await {
         Ok(client) => {
             let members = KnownBrokers::discover(&client, timeout).await?;
@@ -153,6 +150,7 @@ async fn run_checks(args: &CheckArgs, global: &GlobalArgs) -> Result<CheckReport
             let suspects = rows.iter().filter(|row| !has_leader || row.leader.is_none());
             findings.extend(path_mtu::check_path_mtus(suspects.map(|row| &row.address)).await);
             findings.extend(check_health_reports(&rows, &healths, client.wall_clock_ms(), args));
+            findings.extend(certificates::check_clients(&healths, &tls.cert, args.expiry_days));
 
             if let Some(commit_index) = leader_commit_index(&rows)
                 .filter(|commit_index| rows.iter().any(|row| is_behind_commit_index(row, *commit_index)))
@@ -215,11 +213,12 @@ async fn check_stored_state(
         id_sequences::check_id_sequences(client),
         transactions::check_transactions(client, args.transaction_age),
         extensions::check_extension_health(client),
+        certificates::check_reported(client, args.expiry_days),
         backups::check_recovery(client),
     );
 
     let mut first_error = Ok(());
-    for result in <[_; 7]>::from(results) {
+    for result in <[_; 8]>::from(results) {
         let found = match result {
             Ok(found) => found,
             // A value beyond the sample cannot be decoded.
@@ -231,8 +230,8 @@ async fn check_stored_state(
                 continue;
             }
         };
-        let known: BTreeSet<_> = findings.iter().map(|finding| finding.message.clone()).collect();
-        findings.extend(found.into_iter().filter(|finding| !known.contains(&finding.message)));
+        let mut known: BTreeSet<_> = findings.iter().map(|finding| finding.message.clone()).collect();
+        findings.extend(found.into_iter().filter(|finding| known.insert(finding.message.clone())));
     }
 
     match first_error {
@@ -393,42 +392,14 @@ fn check_health_reports(
         let low_space = disk_space::check_room(*id, health, args.disk_free, are_appends_rejected);
         findings.extend(disk_space::check_log_pins(*id, health, is_full || low_space.is_some()));
         findings.extend(low_space.filter(|_| !is_full));
-
-        for certificate in &health.certificates {
-            let (subject, advice) = match certificate.kind {
-                CertificateKind::Broker => {
-                    (format!("the certificate of broker {id}"), "`sequor certs renew` issues a new one")
-                }
-                CertificateKind::PeerCa => {
-                    (format!("the broker CA that broker {id} trusts"), "see docs/access.md")
-                }
-                CertificateKind::ClientCa => {
-                    (format!("the client CA that broker {id} trusts"), "see docs/access.md")
-                }
-                CertificateKind::UnusableFiles => {
-                    let message =
-                        format!("broker {id} cannot load its certificate files, and would fail to restart");
-                    let advice = "each .pem needs its matching .key; see the broker's log for details";
-                    findings.push(Finding::new(Severity::Critical, message, advice));
-                    continue;
-                }
-            };
-            findings.extend(check_certificate_expiry(
-                &subject,
-                certificate.expires,
-                now_s(),
-                args.expiry_days,
-                advice,
-            ));
-        }
+        findings.extend(certificates::check_broker(*id, &health.certificates, args.expiry_days));
     }
     // All brokers have the same state, but the leader's is the most recent. The leader also defines the cluster's time.
     let reference = leader.and_then(|id| healths.get(&id)).or_else(|| healths.values().next());
     let own = reference.map(|health| ("this machine".to_owned(), own_ms - health.clock.now_ms));
     let clocks = healths.iter().map(|(id, health)| (format!("broker {id}"), health.clock.ahead_ms));
     findings.extend(clocks.chain(own).filter_map(|(subject, ahead_ms)| check_clock_skew(&subject, ahead_ms)));
-    let usage = reference.into_iter().flat_map(|health| &health.usage);
-    findings.extend(usage.filter(|usage| !memory::is_memory(usage)).filter_map(check_resource_usage));
+    findings.extend(reference.into_iter().flat_map(|health| resources::check_resources(&health.usage)));
 
     findings
 }
@@ -464,19 +435,6 @@ fn check_clock_skew(subject: &str, ahead_ms: i64) -> Option<Finding> {
     let advice = "synchronize it, preferably with NTP; it has no effect as long as the clocks of a majority of the \
          brokers are correct";
     Some(Finding::new(Severity::Warning, message, advice))
-}
-
-/// Reports a resource that is close to its limit or quota.
-fn check_resource_usage(usage: &ResourceUsage) -> Option<Finding> {
-    let ResourceUsage { of, ref client, count, limit } = *usage;
-    let level = usage_severity(count, limit)?;
-    let subject =
-        client.as_ref().map_or_else(|| "the cluster".to_owned(), |client| format!("the client {client}"));
-    Some(Finding::new(
-        level,
-        format!("{subject} has {count} {of}; the limit is {limit}"),
-        of.cleanup_advice(),
-    ))
 }
 
 fn check_readiness(
@@ -538,43 +496,6 @@ fn check_apply_lag(rows: &[BrokerStatusRow], commit_index: u64) -> Vec<Finding> 
     behind.map(finding).collect()
 }
 
-/// Checks the expiry of the certificates that this client uses.
-fn check_own_certificates(chain: &Path, ca: &Path, days: u64) -> Vec<Finding> {
-    let read = |path| -> Vec<_> {
-        CertificateDer::pem_file_iter(path).into_iter().flatten().map_while(Result::ok).collect()
-    };
-    let files = [
-        (
-            "the certificate of this client",
-            chain_expiry_unix_secs(&read(chain)),
-            "`sequor certs renew` issues a new one",
-        ),
-        ("the broker CA that this client trusts", ca_expiry_unix_secs(&read(ca)), "see docs/access.md"),
-    ];
-
-    let check_file = |(subject, expires_s, advice): (_, Option<u64>, _)| {
-        check_certificate_expiry(subject, expires_s?, now_s(), days, advice)
-    };
-    files.into_iter().filter_map(check_file).collect()
-}
-
-fn check_certificate_expiry(
-    subject: &str,
-    expires_s: u64,
-    now_s: u64,
-    days: u64,
-    advice: &str,
-) -> Option<Finding> {
-    match expires_s.checked_sub(now_s) {
-        None => Some(Finding::new(Severity::Critical, format!("{subject} has expired"), advice)),
-        Some(left_s) if left_s < days * DAY_S => {
-            let left = format_ungrouped_count(left_s / DAY_S, "day");
-            Some(Finding::new(Severity::Warning, format!("{subject} expires in {left}"), advice))
-        }
-        Some(_) => None,
-    }
-}
-
 /// Returns the current time in seconds since the Unix epoch.
 pub(crate) fn now_s() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs()
@@ -583,7 +504,7 @@ pub(crate) fn now_s() -> u64 {
 #[cfg(test)]
 mod tests {
     use sequor_client::protocol::{
-        CertificateExpiry, ClockStatus, ConnectionStats, DiskSpace, LimitedResourceKind, RaftRole,
+        CertificateExpiry, CertificateKind, ClockStatus, ConnectionStats, DiskSpace, RaftRole,
         RetentionStatus, SegmentResourceKind, SpacePressure, SpaceStatus,
     };
 
@@ -778,33 +699,6 @@ mod tests {
     }
 
     #[test]
-    fn usage_warns_at_80_percent_and_is_critical_at_the_limit() {
-        let check = |count| {
-            check_resource_usage(&ResourceUsage {
-                of: LimitedResourceKind::Leases,
-                client: None,
-                count,
-                limit: 1000,
-            })
-        };
-        assert_eq!(check(799), None);
-        let warned = check(800).unwrap();
-        assert_eq!(warned.message, "the cluster has 800 leases; the limit is 1000");
-        assert!(warned.advice.contains("sequor lease revoke"), "{warned:?}");
-        assert_eq!((warned.level, check(1000).unwrap().level), (Severity::Warning, Severity::Critical));
-
-        let client = Some("billing".to_owned());
-        let of_client = check_resource_usage(&ResourceUsage {
-            of: LimitedResourceKind::KeyBytes,
-            client,
-            count: 99,
-            limit: 100,
-        })
-        .unwrap();
-        assert_eq!(of_client.message, "the client billing has 99 bytes of keys and values; the limit is 100");
-    }
-
-    #[test]
     fn broker_that_has_not_applied_the_leaders_commit_is_behind() {
         let mut rows = three_broker_rows(&[3]);
         assert!(check_apply_lag(&rows, 90).is_empty());
@@ -813,31 +707,6 @@ mod tests {
             finding_messages(check_apply_lag(&rows, 90)),
             ["WARNING broker 2 is behind: it is at entry 40 of at least 90"]
         );
-    }
-
-    #[test]
-    fn certificate_warns_before_it_expires() {
-        let check = |expires_s| {
-            check_certificate_expiry("it", expires_s, 1_000_000_000, 30, "").map(|finding| finding.level)
-        };
-        assert_eq!(check(999_999_999), Some(Severity::Critical));
-        assert_eq!(check(1_000_000_000 + 30 * DAY_S - 1), Some(Severity::Warning));
-        assert_eq!(check(1_000_000_000 + 30 * DAY_S), None);
-    }
-
-    #[test]
-    fn chain_expires_with_its_earliest_certificate_and_a_ca_file_with_its_latest() {
-        let pem = |year| {
-            let mut params = rcgen::CertificateParams::default();
-            params.not_after = rcgen::date_time_ymd(year, 1, 1);
-            params.self_signed(&rcgen::KeyPair::generate().unwrap()).unwrap().pem()
-        };
-        let file = tempfile::NamedTempFile::new().unwrap();
-        for years in [[2020, 2200], [2200, 2020]] {
-            std::fs::write(&file, years.map(pem).concat()).unwrap();
-            let findings = check_own_certificates(file.path(), file.path(), 30);
-            assert_eq!(finding_messages(findings), ["CRITICAL the certificate of this client has expired"]);
-        }
     }
 
     #[test]

@@ -5,6 +5,7 @@ use std::path::Path;
 use sequor_cli_common::{
     exit_codes::{CliError, CliExitCode},
     global_flags::OutputFormat,
+    reports::decode_errors,
     terminal::{
         buffered_stdout::{self, BufferedStdout},
         humanize::{format_count_with_noun, format_timestamp},
@@ -69,7 +70,9 @@ struct TaskJson<'a> {
 pub(super) async fn print_tasks(client: &Client, prefix: &str, format: OutputFormat) -> Result<(), CliError> {
     let mut output = BufferedStdout::new();
     let mut table = Table::new(["name", "state", "since", "worker"]);
-    for TaskSummary { name, state, at_ms, worker, expires_ms, .. } in &list_tasks(client, prefix).await? {
+    let tasks = list_tasks(client, prefix).await?;
+    decode_errors::warn_incomplete(&tasks.decode_errors);
+    for TaskSummary { name, state, at_ms, worker, expires_ms, .. } in &tasks.items {
         let style = match state {
             TaskState::Done => RowStyle::Plain,
             TaskState::Running => RowStyle::Good,

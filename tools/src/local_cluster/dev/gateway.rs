@@ -110,6 +110,7 @@ impl DevGateway {
             context,
             "--dev".into(),
             dev,
+            "--etcd".into(),
             "--die-with-stdin".into(),
         ];
         let mut kafka_address =

@@ -26,7 +26,7 @@ use crate::gateway::{
 
 const TOKENS: &str = "shop 0123456789abcdef0123\nops fedcba9876543210fedc\n";
 
-async fn log_in(gateway: &Gateway, user: &str, password: &str) -> Result<KafkaClient> {
+pub(super) async fn log_in(gateway: &Gateway, user: &str, password: &str) -> Result<KafkaClient> {
     let mut kafka = KafkaClient::connect(gateway).await;
     error_code_to_result(
         kafka
@@ -101,7 +101,7 @@ async fn each_request_needs_the_documented_rules() {
     admin.acls().grant("gateway", &rules("impersonate shop, gateway *")).await.unwrap();
     admin
         .acls()
-        .grant("gateway", &rules("read state, topic-group kafka/*, append producer:kafka/*"))
+        .grant("gateway", &rules("read state, manage group kafka/*, append producer:kafka/*"))
         .await
         .unwrap();
     admin.topics().create("secret", TopicRetention::Inherited).await.unwrap();
@@ -124,7 +124,7 @@ async fn each_request_needs_the_documented_rules() {
     assert_eq!(kafka.fetch("orders", 0).await, Err(TopicAuthorizationFailed));
     assert_eq!(Member::join(kafka, "billing").await.err(), Some(GroupAuthorizationFailed));
     assert_eq!(kafka.committed_offset("billing").await, Err(GroupAuthorizationFailed));
-    grant("topic-group kafka/billing").await;
+    grant("group kafka/billing").await;
     assert_eq!(kafka.commit("billing", ("", -1), 1).await, Err(TopicAuthorizationFailed));
     grant("read topic:orders").await;
     assert!(kafka.fetch("orders", 0).await.is_ok());
@@ -152,7 +152,7 @@ async fn transactions_need_the_documented_rules() {
     let (gateway, _, admin) = start_with_tokens(&cluster, TOKENS, &args).await;
     let grant = async |user, text| admin.acls().grant(user, &rules(text)).await.unwrap();
     grant("gateway", "impersonate shop, gateway *").await;
-    grant("gateway", "read state, topic-group kafka/*, transaction kafka/*, append producer:kafka/*").await;
+    grant("gateway", "read state, manage group kafka/*, transaction kafka/*, append producer:kafka/*").await;
     grant("shop", "append topic:orders, read topic:orders, append producer:kafka/shop/*").await;
     let mut producer =
         Producer::new(log_in(&gateway, "shop", "0123456789abcdef0123").await.unwrap(), "shop-1");
@@ -163,7 +163,7 @@ async fn transactions_need_the_documented_rules() {
     assert_eq!(producer.send("secret", "x").await, Err(TopicAuthorizationFailed));
     assert_eq!(producer.send("orders", "x").await, Ok(0));
     assert_eq!(producer.send_offset(NO_MEMBER, 1).await, Err(GroupAuthorizationFailed));
-    grant("shop", "topic-group kafka/billing").await;
+    grant("shop", "group kafka/billing").await;
     assert_eq!(producer.send_offset(NO_MEMBER, 1).await, Ok(()));
     assert_eq!(producer.kafka.committed_offset("billing").await, Err(UnstableOffsetCommit));
     assert_eq!(producer.end(COMMIT).await, Ok(()));

@@ -19,7 +19,7 @@ use kafka_protocol::{
 };
 use sequor_broker::testing::Cluster;
 use sequor_cli_common::free_ports::reserve_free_addresses;
-use sequor_client::TopicRetention;
+use sequor_client::{TopicRetention, stored::Namespace};
 
 use super::test_client::*;
 use crate::gateway::{
@@ -198,7 +198,7 @@ async fn the_brokers_compute_the_lag_of_a_kafka_group() {
     let mut kafka = KafkaClient::connect(&gateway).await;
     let group = "billing/eu *";
     let lag = async || {
-        let lag = native.groups().lags().await.unwrap().remove(0);
+        let lag = native.groups().lags().await.unwrap().items.remove(0);
         assert_eq!(lag.group.name, "kafka/billing%2Feu%20%2A/orders#0");
         (lag.records, lag.members)
     };
@@ -240,6 +240,27 @@ async fn the_command_line_changes_a_kafka_group_only_after_its_members_have_left
     kafka.call(1, &leave).await;
     assert_eq!((sequor(seek).0, kafka.committed_offset("g").await.unwrap().0), (0, 1));
     assert_eq!((sequor(delete).0, kafka.committed_offset("g").await.unwrap().0), (0, -1));
+}
+
+/// The tests of `groups/expiry.rs` show how that time delays the expiry.
+#[test]
+async fn a_group_with_offsets_stores_when_it_became_empty_until_it_is_deleted() {
+    let (_cluster, gateway, native) = start().await;
+    native.topics().create("orders", TopicRetention::Inherited).await.unwrap();
+    let mut kafka = KafkaClient::connect(&gateway).await;
+    let key = Namespace::GROUP.kind("last-active").key("kafka/g");
+    for has_offset in [false, true] {
+        let member = Member::join(&mut kafka, "g").await.unwrap();
+        if has_offset {
+            kafka.commit("g", member.id_and_generation(), 0).await.unwrap();
+        }
+        let leave = LeaveGroupRequest::default().with_group_id(group_id("g"));
+        kafka.call(1, &leave.with_member_id(to_str_bytes(&member.id))).await;
+        assert_eq!(native.kv().get(key.clone()).await.unwrap().is_some(), has_offset);
+    }
+
+    kafka.call(1, &DeleteGroupsRequest::default().with_groups_names(vec![group_id("g")])).await;
+    assert_eq!(native.kv().get(key).await.unwrap(), None);
 }
 
 #[test]

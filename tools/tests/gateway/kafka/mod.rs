@@ -3,7 +3,9 @@
 mod access_control;
 mod fetch;
 mod groups;
+pub(crate) mod matrix_operations;
 mod produce;
+mod shared_limits;
 pub(crate) mod test_client;
 mod topics;
 mod transactional_offsets;

@@ -73,8 +73,8 @@ async fn an_expired_producer_resumes_with_the_earliest_batch_that_it_retries() {
     let mut kafka = KafkaClient::connect(&gateway).await;
     let new =
         kafka.call(4, &InitProducerIdRequest::default().with_transactional_id(None)).await.producer_id.0;
-    // The highest 16 bits of an id count the hours.
-    let old = new - (48 << 47);
+    // The highest 22 bits of an id count the minutes.
+    let old = new - (15 << 41);
     assert_eq!(kafka.produce("t", (new, 0, 5), &["new"]).await, Err(UnknownProducerId));
     assert_eq!(kafka.produce("t", (old, 0, 0), &["a"]).await, Ok(0));
     assert!(native.producers().delete(&format!("kafka/local/{old}/t")).await.unwrap());

@@ -34,7 +34,7 @@ async fn offsets_take_effect_only_with_the_commit() {
     producer.send_offset(NO_MEMBER, 3).await.unwrap();
     producer.end(COMMIT).await.unwrap();
     assert_eq!(producer.kafka.committed_offset("billing").await, Ok((3, "3".into())));
-    assert_eq!(native.groups().lags().await.unwrap()[0].records, 0);
+    assert_eq!(native.groups().lags().await.unwrap().items[0].records, 0);
 }
 
 #[test]

@@ -302,3 +302,20 @@ async fn operator_finds_and_aborts_an_open_transaction() {
         "CompleteAbort"
     );
 }
+
+/// `transactions/expiry.rs` tests the transactions that time out.
+#[test]
+async fn aborted_and_fenced_transactions_leave_no_entry_in_the_brokers() {
+    let (_cluster, gateway, native) = start().await;
+    let entry_count = async || native.transactions().list().await.unwrap().len();
+    let mut producer = Producer::start(&gateway, "shop").await;
+    producer.send("orders", "aborted").await.unwrap();
+    assert_eq!(entry_count().await, 1);
+    producer.end(ABORT).await.unwrap();
+    assert_eq!(entry_count().await, 0);
+
+    producer.send("orders", "fenced").await.unwrap();
+    assert_eq!(entry_count().await, 1);
+    producer.init(HOUR_MS).await.unwrap();
+    assert_eq!(entry_count().await, 0);
+}

@@ -28,7 +28,7 @@ const COMPACTION_BATCH_MAX: u64 = 8192;
 
 const PROGRESS_KINDS: [KeyKind; 2] = [kinds::ID_COUNTER, kinds::GROUP_OFFSET];
 
-pub(super) fn is_progress_key(key: &[u8]) -> bool {
+pub(crate) fn is_progress_key(key: &[u8]) -> bool {
     PROGRESS_KINDS.iter().any(|kind| kind.contains(key))
 }
 

@@ -24,6 +24,7 @@ mod invariants;
 mod key_write;
 pub(crate) mod merge_iter;
 mod quota_usage;
+mod size_estimate;
 #[cfg(test)]
 mod tests;
 pub mod version_encoding;
@@ -42,7 +43,7 @@ use sequor_protocol::{
 use sequor_wal::Index;
 use serde::{Deserialize, Serialize};
 
-pub use self::key_write::KeyWrite;
+pub(crate) use self::history_limits::is_progress_key;
 use self::{
     bulk_deletion::BulkDeletion,
     history_limits::HISTORY_BYTES,
@@ -51,6 +52,7 @@ use self::{
     version_encoding::{KeyVersion, StoredValueRef, ValueLocation, VersionChain},
     version_history::{HistoryCheckpoint, VersionHistory},
 };
+pub use self::{key_write::KeyWrite, size_estimate::KeySizeEstimate};
 use crate::{
     cluster::acl::AclTable, packed_map::PackedMap, shared_block::CheckpointBlocks, state_hash::StateHash,
 };
@@ -474,6 +476,12 @@ impl KvView {
     /// a principal with a key size quota.
     pub fn quota_bytes_used(&self, writable_keys: &KeyRanges) -> u64 {
         self.quota_usage.bytes_in(writable_keys)
+    }
+
+    /// Returns the approximate size of the keys that a principal may write. Visits each of their blocks.
+    #[must_use]
+    pub fn estimate_writable_keys(&self, client: &str) -> KeySizeEstimate {
+        KeySizeEstimate::of_ranges(&self.live_keys, self.acl.writable_keys(client))
     }
 
     /// Returns the ACL table, which is derived from the rule keys.

@@ -37,16 +37,27 @@ fn stored_bytes_in_range(keys: &PackedMap, from: &[u8], until: Option<&[u8]>) ->
 
 /// Returns the total size in bytes of the keys that count towards the part `from..until`.
 fn quota_bytes_in_interval(keys: &PackedMap, from: &[u8], until: Option<&[u8]>) -> u64 {
+    let mut size = 0;
+    for_each_stored_range(keys, from, until, |from, until| size += stored_bytes_in_range(keys, from, until));
+    size
+}
+
+/// Calls `visit` with the ranges of stored keys that an interval in [`any_kind`] form stands for.
+pub(super) fn for_each_stored_range(
+    keys: &PackedMap,
+    from: &[u8],
+    until: Option<&[u8]>,
+    mut visit: impl FnMut(&[u8], Option<&[u8]>),
+) {
     let Some((namespace, all_names)) = any_kind::namespace_prefix(from).zip(any_kind::kind_prefix(from))
     else {
-        return stored_bytes_in_range(keys, from, until);
+        return visit(from, until);
     };
     let namespace_end = any_kind::prefix_end(namespace);
     let first_name = &from[all_names.len()..];
     let end_name = until.and_then(|until| until.strip_prefix(all_names));
 
     // Visit each kind that has a key.
-    let mut size = 0;
     let mut cursor = namespace.to_vec();
     while let Some(key) = keys.range(&cursor, Some(&namespace_end)).next().map(|entry| entry.key()) {
         let Some(kind) = any_kind::kind_prefix(&key) else {
@@ -55,9 +66,8 @@ fn quota_bytes_in_interval(keys: &PackedMap, from: &[u8], until: Option<&[u8]>) 
         };
         cursor = any_kind::prefix_end(kind);
         let end = end_name.map_or_else(|| cursor.clone(), |name| [kind, name].concat());
-        size += stored_bytes_in_range(keys, &[kind, first_name].concat(), Some(&end));
+        visit(&[kind, first_name].concat(), Some(&end));
     }
-    size
 }
 
 /// Returns the size of a key and its value in bytes.

@@ -15,14 +15,14 @@ use kafka_protocol::{
     protocol::StrBytes,
 };
 use sequor_client::{
-    Op, Transaction,
+    KeyRange, Op, RangeQuery, Transaction,
     protocol::AclRule,
-    stored::{groups::OWNED_KINDS, kinds},
+    stored::{StoredValue as _, kinds},
 };
 
 use super::{
     authorize_group,
-    coordinator::{StoredGroup, group_unchanged_compare, list_stored_groups},
+    coordinator::{group_unchanged_compare, list_stored_groups},
     group::{Group, GroupSummary},
     group_id::GroupId,
     member::MemberSummary,
@@ -59,21 +59,22 @@ async fn list_coordinated_groups(connection: &Connection) -> Result<Vec<ListedGr
     let with_members: BTreeSet<_> = list_stored_groups(kv).await?.into_iter().collect();
     let lags =
         kv.client().groups().lags_in_key_range(GroupId::keys_of_all_groups(kinds::GROUP_OFFSET)).await?;
-    let with_offsets =
-        lags.iter().filter_map(|lag| Some(GroupId::split_group_and_partition(&lag.group.name)?.0)).collect();
+    let undecodable = lags.undecodable_names();
+    let names = lags.items.iter().map(|lag| &lag.group.name).chain(&undecodable);
+    let with_offsets = names.filter_map(|name| Some(GroupId::split_group_and_partition(name)?.0)).collect();
 
     let mut listed = Vec::new();
     for id in with_members.union(&with_offsets) {
         let is_visible =
             permissions.allows(&AclRule::ReadState) || permissions.allows(&id.required_acl_rule());
         if is_visible && *responsible_gateway(id.as_str(), &live) == server.gateways.own_address {
-            let mut group = if with_members.contains(id) {
-                StoredGroup::load(kv, id).await?.group
-            } else {
-                Group::default()
+            let entry = ListedGroup::default().with_group_id(messages::GroupId(id.kafka_name().into()));
+            let stored = if with_members.contains(id) { kv.get(id.members_key()).await? } else { None };
+            let Ok(mut group) = stored.as_ref().map_or_else(|| Ok(Group::default()), Group::decode) else {
+                listed.push(entry.with_group_type("unknown".into()).with_group_state("Unknown".into()));
+                continue;
             };
             let GroupSummary { state, protocol_type, .. } = group.summary();
-            let entry = ListedGroup::default().with_group_id(messages::GroupId(id.kafka_name().into()));
             let kind = if group.as_consumer_group().is_some() { "consumer" } else { "classic" };
             listed.push(
                 entry
@@ -174,18 +175,24 @@ pub(in crate::kafka) async fn delete(
 async fn delete_group(connection: &Connection, name: &str) -> Result<()> {
     let (id, _) = authorize_group(connection, name).await?;
     let kv = &connection.user.kv;
-    let (is_empty, revision) =
-        connection.server.coordinator.update_group(&id, |group| group.is_empty()).await?;
+    // No member can use a group whose members cannot be decoded.
+    let undecodable = kv.get(id.members_key()).await?.filter(|item| Group::decode(item).is_err());
+    let (is_empty, revision) = match &undecodable {
+        Some(item) => (true, item.modified),
+        None => connection.server.coordinator.update_group(&id, |group| group.is_empty()).await?,
+    };
     if !is_empty {
         return Err(ResponseError::NonEmptyGroup.into());
     }
-    if offset_store::read_offsets(kv, &id).await?.is_empty() {
+    let first_offset = RangeQuery::new(id.keys_of_all_partitions(kinds::GROUP_OFFSET)).keys_only().limit(1);
+    if undecodable.is_none() && kv.all(first_offset).await?.page.items.is_empty() {
         return Err(ResponseError::GroupIdNotFound.into());
     }
 
-    let deletions = OWNED_KINDS.map(|kind| Op::delete(id.keys_of_all_partitions(kind)));
-    let transaction = deletions
+    let members = [KeyRange::One(id.members_key()), id.keys_of_all_partitions(kinds::GROUP_MEMBER)];
+    let transaction = offset_store::delete_group_ops(&id)
         .into_iter()
+        .chain(members.map(Op::delete))
         .fold(Transaction::new().when(group_unchanged_compare(&id, revision)), Transaction::then);
     kv.transact(transaction)
         .await?

@@ -94,6 +94,10 @@ impl ClassicGroup {
         self.members.iter().map(summarize).collect()
     }
 
+    pub(super) fn contacts_mut(&mut self) -> Vec<(&String, &mut Contact)> {
+        self.members.iter_mut().map(|(id, member)| (id, &mut member.session.last_contact)).collect()
+    }
+
     pub(super) fn join(&mut self, join: &Join) -> Poll<Result<Joined>> {
         let id = &join.member_id;
         let instance_id = join.session.instance_id.as_deref();

@@ -242,6 +242,10 @@ impl ConsumerGroup {
         self.members.iter().map(summarize).collect()
     }
 
+    pub(super) fn contacts_mut(&mut self) -> Vec<(&String, &mut Contact)> {
+        self.members.iter_mut().map(|(id, member)| (id, &mut member.session.last_contact)).collect()
+    }
+
     /// Returns a member's subscription, and whether it is time to resolve it again.
     pub(super) fn subscription_and_staleness(
         &self,

@@ -13,6 +13,7 @@ use sequor_client::protocol::TopicAccess;
 use super::{
     authorize_group,
     consumer_group::{Heartbeat, JOIN_EPOCH, Partitions, Subscription, group_by_topic_id},
+    group::Group,
     membership::{new_member_id, new_member_session},
 };
 use crate::kafka::{
@@ -74,9 +75,11 @@ async fn apply_heartbeat(
 
     let timeouts = (SESSION_TIMEOUT_MS, request.rebalance_timeout_ms);
     let session = new_member_session(connection, client_id, request.instance_id.as_deref(), timeouts);
-    let (known, _) = coordinator
-        .update_group(&id, |group| group.subscription_and_staleness(member_id, session.last_contact.at))
-        .await?;
+    let inspect = |group: &mut Group| {
+        coordinator.account_loaded_group(&connection.user, &id, group);
+        group.subscription_and_staleness(member_id, session.last_contact.at)
+    };
+    let (known, _) = coordinator.update_group(&id, inspect).await?;
     let (known, is_due) =
         known.filter(|_| request.member_epoch != JOIN_EPOCH).unwrap_or((Subscription::default(), true));
     let names =
@@ -108,7 +111,8 @@ async fn apply_heartbeat(
         subscription,
         owned_partitions,
     };
-    Ok(coordinator.update_group(&id, |group| group.consumer_heartbeat(heartbeat)).await?.0?)
+    let apply = |group: &mut Group| group.consumer_heartbeat(heartbeat);
+    Ok(coordinator.update_group_as(Some(&connection.user), &id, apply).await?.0?)
 }
 
 /// Returns the partitions that a subscription selects. A pattern selects only topics that the user may read.

@@ -13,7 +13,8 @@ use std::{
 use futures_util::future::join_all;
 use kafka_protocol::ResponseError;
 use sequor_client::{
-    Compare, CompareOp, KeyRange, Kv, Op, RangeQuery, Transaction, protocol::Revision,
+    Compare, CompareOp, KeyRange, Kv, Op, RangeQuery, Transaction,
+    protocol::{Revision, encoding::encoded_size},
     stored::StoredValue as _,
 };
 use tokio::{
@@ -21,15 +22,24 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-use super::{group::Group, group_id::GroupId, handover::end_pending_transactions};
+use super::{
+    expiry::fetch_emptied_op, group::Group, group_id::GroupId, handover::end_pending_transactions,
+    member::Contact,
+};
 use crate::kafka::{
-    connection::Liveness,
+    connection::Connection,
     error::{KafkaError, Result},
     gateways::{Gateways, responsible_gateway},
     stored::GROUP_MEMBERS,
     transactions::{ATTEMPTS_MAX, contention_error},
+    user::User,
 };
+use crate::server::shared_limit::{SharePermit, SharedLimit};
 
+/// Maximum total size of the groups that a gateway coordinates, in bytes before compression.
+const GROUPS_BYTES_MAX: usize = 128 << 20;
+/// The bytes that each group counts in addition to its state. They bound the number of groups.
+const GROUP_OVERHEAD_BYTES: usize = 4 << 10;
 /// Interval at which members are expired in a group without requests.
 const EXPIRY_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval at which a waiting request checks whether the members that it waits for are gone.
@@ -51,8 +61,22 @@ impl StoredGroup {
         Ok(Self { owners: partition_owners(&group), group, revision: item.modified })
     }
 
-    async fn store(&mut self, kv: &Kv, id: &GroupId) -> Result<()> {
+    /// Restores the contacts of an earlier copy with this revision, unless another gateway has changed the group since.
+    fn with_contacts(mut self, revision: Revision, mut contacts: HashMap<String, Contact>) -> Self {
+        if self.revision == revision {
+            for (id, contact) in self.group.contacts_mut() {
+                if let Some(earlier) = contacts.remove(id) {
+                    *contact = earlier;
+                }
+            }
+        }
+        self
+    }
+
+    /// Writes the group with `writer`. `kv` has the gateway's own permissions.
+    async fn store(&mut self, kv: &Kv, writer: &Kv, id: &GroupId) -> Result<()> {
         let owners = partition_owners(&self.group);
+        let emptied = if self.group.is_empty() { fetch_emptied_op(kv, id).await? } else { None };
         let members = if self.group.is_empty() {
             Op::delete(KeyRange::One(id.members_key()))
         } else {
@@ -63,7 +87,7 @@ impl StoredGroup {
         let lost = self.owners.keys().filter(|partition| !owners.contains_key(*partition));
         let lost = lost.map(|partition| Op::delete(KeyRange::One(id.partition_owner_key(partition))));
         let writes = Transaction::new().when(group_unchanged_compare(id, self.revision)).then(members);
-        let writes = gained.chain(lost).fold(writes, Transaction::then);
+        let writes = gained.chain(lost).chain(emptied).fold(writes, Transaction::then);
 
         let mut new_owners = owners.clone();
         new_owners.retain(|partition, member| self.owners.get(partition) != Some(member));
@@ -73,7 +97,7 @@ impl StoredGroup {
             if !new_owners.is_empty() {
                 writes = writes.when(end_pending_transactions(kv, id, &new_owners, started_at).await?);
             }
-            let done = kv.transact(writes).await?;
+            let done = writer.transact(writes).await?;
             match done.failed_compare.map(|failed| failed.compare) {
                 None => {
                     self.revision = if self.group.is_empty() { Revision(0) } else { done.revision };
@@ -86,6 +110,10 @@ impl StoredGroup {
         }
         Err(contention_error())
     }
+}
+
+fn accounted_bytes(group: &Group) -> usize {
+    GROUP_OVERHEAD_BYTES + encoded_size(group)
 }
 
 fn partition_owners(group: &Group) -> BTreeMap<String, String> {
@@ -102,7 +130,7 @@ pub(super) fn group_unchanged_compare(id: &GroupId, revision: Revision) -> Compa
 pub(super) async fn list_stored_groups(kv: &Kv) -> Result<Vec<GroupId>> {
     let keys =
         kv.all(RangeQuery::new(GroupId::keys_of_all_groups(GROUP_MEMBERS)).keys_only()).await?.page.items;
-    Ok(keys.iter().filter_map(|item| GroupId::from_members_key(&item.key)).collect())
+    Ok(keys.iter().filter_map(|item| GroupId::from_key(GROUP_MEMBERS, &item.key)).collect())
 }
 
 #[derive(Debug, Default)]
@@ -110,6 +138,8 @@ struct Slot {
     /// `None` if the group has to be loaded.
     cached_group: sync::Mutex<Option<StoredGroup>>,
     group_changed: Notify,
+    /// The group's part of [`GROUPS_BYTES_MAX`]. It belongs to the first user with a change or a heartbeat here.
+    memory: Mutex<Option<SharePermit>>,
 }
 
 #[derive(Debug)]
@@ -118,11 +148,13 @@ pub(in crate::kafka) struct Coordinator {
     kv: Kv,
     gateways: Arc<Gateways>,
     group_slots: Mutex<HashMap<GroupId, Arc<Slot>>>,
+    memory_limit: Arc<SharedLimit>,
 }
 
 impl Coordinator {
     pub(in crate::kafka) fn new(kv: Kv, gateways: Arc<Gateways>) -> Self {
-        Self { kv, gateways, group_slots: Mutex::default() }
+        let memory_limit = SharedLimit::new("bytes of Kafka groups", GROUPS_BYTES_MAX);
+        Self { kv, gateways, group_slots: Mutex::default(), memory_limit }
     }
 
     fn group_slots(&self) -> MutexGuard<'_, HashMap<GroupId, Arc<Slot>>> {
@@ -143,6 +175,20 @@ impl Coordinator {
         id: &GroupId,
         change: impl FnOnce(&mut Group) -> T,
     ) -> Result<(T, Revision)> {
+        self.update_group_as(None, id, change).await
+    }
+
+    /// Like [`Coordinator::update_group`]. A change that can enlarge the group needs a `user`, whose share and quotas
+    /// then apply.
+    ///
+    /// # Errors
+    /// Also returns `PolicyViolation` if the change exceeds them.
+    pub(super) async fn update_group_as<T>(
+        &self,
+        user: Option<&User>,
+        id: &GroupId,
+        change: impl FnOnce(&mut Group) -> T,
+    ) -> Result<(T, Revision)> {
         let slot = self.group_slot(id);
         let mut guard = slot.cached_group.lock().await;
         // After a failure or a cancellation, the slot stays empty, so no member sees a state that is not stored.
@@ -154,29 +200,94 @@ impl Coordinator {
 
         let mut stored = match cached {
             Some(stored) => stored,
-            None => StoredGroup::load(&self.kv, id).await.map_err(KafkaError::into_coordinator_error)?,
+            None => self.load_group(&slot, id).await?,
         };
+        // A rejected change may have removed members, so their contacts are copied first.
+        let contacts = if user.is_some() { stored.group.contacts_mut() } else { Vec::new() };
+        let contacts = contacts.into_iter().map(|(id, contact)| (id.clone(), contact.clone())).collect();
         stored.group.expire_members(Instant::now());
 
         let result = change(&mut stored.group);
         if stored.group.take_dirty_flag() {
-            stored.store(&self.kv, id).await.map_err(KafkaError::into_coordinator_error)?;
+            let writer = user.map_or(&self.kv, |user| &user.kv);
+            let store = async {
+                self.account_memory(&slot, user, &stored.group)?;
+                stored.store(&self.kv, writer, id).await.map_err(KafkaError::into_coordinator_error)
+            };
+            if let Err(error) = store.await {
+                // New contacts would keep a dead member in the group for as long as the rejected client retries.
+                if matches!(
+                    error.code,
+                    ResponseError::PolicyViolation | ResponseError::GroupAuthorizationFailed
+                ) {
+                    *guard = self
+                        .load_group(&slot, id)
+                        .await
+                        .ok()
+                        .map(|it| it.with_contacts(stored.revision, contacts));
+                }
+                return Err(error);
+            }
             slot.group_changed.notify_waiters();
         }
         Ok((result, guard.insert(stored).revision))
+    }
+
+    /// Reads a group, and frees the memory that was counted for a change that has failed.
+    async fn load_group(&self, slot: &Slot, id: &GroupId) -> Result<StoredGroup> {
+        let stored = StoredGroup::load(&self.kv, id).await.map_err(KafkaError::into_coordinator_error)?;
+        self.account_memory(slot, None, &stored.group)?;
+        Ok(stored)
+    }
+
+    /// Counts a group that was loaded after a restart or a handover against the share of a member's user. If the share
+    /// is too small, the group stays uncounted and keeps working.
+    pub(super) fn account_loaded_group(&self, user: &User, id: &GroupId, group: &Group) {
+        let slot = self.group_slot(id);
+        let mut memory = slot.memory.lock().unwrap_or_else(PoisonError::into_inner);
+        if memory.is_none() && !group.is_empty() {
+            *memory = self.memory_limit.acquire(user.name.clone(), accounted_bytes(group)).ok();
+        }
+    }
+
+    /// Counts the new size of a group against the share of its user.
+    fn account_memory(&self, slot: &Slot, user: Option<&User>, group: &Group) -> Result<()> {
+        let bytes = accounted_bytes(group);
+        let mut memory = slot.memory.lock().unwrap_or_else(PoisonError::into_inner);
+        let accounted = match (memory.as_mut(), user) {
+            _ if group.is_empty() => {
+                *memory = None;
+                Ok(())
+            }
+            (Some(permit), Some(_)) => permit.resize(bytes),
+            // A member must be able to leave or expire, even if the assignments of the others grow.
+            (Some(permit), None) => permit.resize(bytes).or(Ok(())),
+            (None, Some(user)) => {
+                self.memory_limit.acquire(user.name.clone(), bytes).map(|it| *memory = Some(it))
+            }
+            (None, None) => Ok(()),
+        };
+        accounted.map_err(|error| {
+            KafkaError::new_logged(
+                ResponseError::PolicyViolation,
+                format!("{error}: stop some of its consumers"),
+            )
+        })
     }
 
     /// Repeats `attempt` until it is ready, or until the client's connection ends.
     pub(super) async fn poll_group_until_ready<T>(
         &self,
         id: &GroupId,
-        connection: &Liveness,
+        connection: &Connection,
         mut attempt: impl FnMut(&mut Group) -> Poll<Result<T, ResponseError>>,
     ) -> Result<T> {
         let slot = self.group_slot(id);
-        while !connection.is_closed() {
+        while !connection.liveness.is_closed() {
             let changed = slot.group_changed.notified();
-            if let (Poll::Ready(result), _) = self.update_group(id, &mut attempt).await? {
+            if let (Poll::Ready(result), _) =
+                self.update_group_as(Some(&connection.user), id, &mut attempt).await?
+            {
                 return Ok(result?);
             }
             let _elapsed = timeout(WAIT_INTERVAL, changed).await;
@@ -221,5 +332,54 @@ impl Coordinator {
         if is_unneeded && slots.get(id).is_some_and(is_unused) {
             slots.remove(id);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use sequor_broker::testing::Cluster;
+    use sequor_client::{AclRule, Client};
+
+    use super::*;
+    use crate::kafka::{
+        groups::member::test_members::{join_request, session},
+        user::Users,
+    };
+
+    #[tokio::test]
+    async fn a_rejected_join_changes_neither_contacts_nor_memory_and_a_new_coordinator_counts_the_group() {
+        let cluster = Cluster::start(1).await.unwrap();
+        let client = Client::connect(&cluster.client_config()).await.unwrap();
+        let rules = ["group kafka/billing", "limit keys:2kB"].map(|rule| rule.parse::<AclRule>().unwrap());
+        client.acls().grant("shop", &rules).await.unwrap();
+        let shop = &Users::new(client.clone(), 1).get("shop".into()).await.unwrap();
+        let gateways = Arc::new(Gateways::register(&client, "localhost:1".parse().unwrap()).await);
+        let first = Coordinator::new(client.kv(), Arc::clone(&gateways));
+        let id = &GroupId::new("billing").unwrap();
+        let has_free = |it: &Coordinator, bytes| it.memory_limit.acquire(None, bytes).is_ok();
+
+        let dead = join_request("dead", session(Some("pod"), None));
+        let join = |group: &mut Group| group.join(&dead).map(|_| accounted_bytes(group));
+        let (Poll::Ready(bytes), _) = first.update_group_as(Some(shop), id, join).await.unwrap() else {
+            panic!("the first member does not wait")
+        };
+        let free_bytes = GROUPS_BYTES_MAX - bytes;
+
+        // The quota rejects the first attempt, and the share the second.
+        for others_bytes in [0, free_bytes] {
+            let others = first.memory_limit.acquire(None, others_bytes).unwrap();
+            let mut replacement = join_request("replacement", session(Some("pod"), None));
+            replacement.protocols.push(("large".into(), vec![0; 1 << 20].into()));
+            let rejected = first.update_group_as(Some(shop), id, |group| group.join(&replacement)).await;
+            assert_eq!(rejected.unwrap_err().code, ResponseError::PolicyViolation);
+            drop(others);
+            assert!(has_free(&first, free_bytes) && !has_free(&first, free_bytes + 1));
+            let (members, _) = first.update_group(id, |group| group.summary().members).await.unwrap();
+            assert_eq!(members[0].session.last_contact.at, dead.session.last_contact.at);
+        }
+
+        let second = Coordinator::new(client.kv(), gateways);
+        second.update_group(id, |group| second.account_loaded_group(shop, id, group)).await.unwrap();
+        assert!(has_free(&second, free_bytes) && !has_free(&second, free_bytes + 1));
     }
 }

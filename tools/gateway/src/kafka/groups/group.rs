@@ -106,6 +106,14 @@ impl Group {
         GroupSummary { state, protocol_type: protocol_type.into(), protocol: protocol.into(), members }
     }
 
+    /// Returns the id and the last contact of each member. Contacts are not stored.
+    pub(super) fn contacts_mut(&mut self) -> Vec<(&String, &mut Contact)> {
+        match self {
+            Self::Classic(group) => group.contacts_mut(),
+            Self::Consumer(group) => group.contacts_mut(),
+        }
+    }
+
     /// Removes the members that are gone.
     pub(super) fn expire_members(&mut self, now: Instant) {
         match self {

@@ -18,7 +18,7 @@ use serde::{Deserialize, Serialize};
 use crate::kafka::{
     error::{KafkaError, Result},
     object_name::{self, PREFIX},
-    stored::{GROUP_MEMBERS, PENDING_OFFSETS},
+    stored::{GROUP_LAST_ACTIVE, GROUP_MEMBERS, PENDING_OFFSETS},
     transactions::transactional_id::TransactionalId,
 };
 
@@ -45,14 +45,14 @@ impl GroupId {
         Some((Self(format!("{PREFIX}{encoded}")), stored_name(partition)))
     }
 
-    /// Returns the group whose members this key holds.
-    pub(super) fn from_members_key(key: &[u8]) -> Option<Self> {
-        let (name, _) = GROUP_MEMBERS.parse(key)?;
+    /// Returns the group of a key of this kind, which concerns all its partitions.
+    pub(super) fn from_key(kind: KeyKind, key: &[u8]) -> Option<Self> {
+        let (name, _) = kind.parse(key)?;
         Some(Self(name.to_owned())).filter(|_| name.strip_prefix(PREFIX).is_some_and(|it| !it.contains('/')))
     }
 
     /// Returns the keys of this kind of all Kafka groups.
-    pub(super) fn keys_of_all_groups(kind: KeyKind) -> KeyRange {
+    pub(in crate::kafka) fn keys_of_all_groups(kind: KeyKind) -> KeyRange {
         kind.range_for_name_prefix(PREFIX)
     }
 
@@ -67,7 +67,7 @@ impl GroupId {
 
     /// Returns the rule that allows using the group.
     pub(in crate::kafka) fn required_acl_rule(&self) -> AclRule {
-        AclRule::TopicGroup(self.as_str().into())
+        AclRule::for_objects(kinds::GROUP_OFFSET.namespace(), self.as_str())
     }
 
     /// Returns the name of sequor's consumer group for a partition.
@@ -83,6 +83,10 @@ impl GroupId {
 
     pub(super) fn members_key(&self) -> Bytes {
         GROUP_MEMBERS.key(&self.0)
+    }
+
+    pub(super) fn last_active_key(&self) -> Bytes {
+        GROUP_LAST_ACTIVE.key(&self.0)
     }
 
     pub(in crate::kafka) fn pending_offsets_key(&self, transaction: &TransactionalId) -> Bytes {
@@ -115,7 +119,7 @@ mod tests {
                 GroupId::split_group_and_partition(&id.native_group_name("account/42")),
                 Some((id.clone(), "account/42"))
             );
-            assert_eq!(GroupId::from_members_key(&id.members_key()), Some(id.clone()));
+            assert_eq!(GroupId::from_key(GROUP_MEMBERS, &id.members_key()), Some(id.clone()));
             assert_eq!(id.required_acl_rule().to_string().parse(), Ok(id.required_acl_rule()));
         }
     }

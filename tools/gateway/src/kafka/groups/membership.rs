@@ -145,7 +145,7 @@ pub(in crate::kafka) async fn join(
             join.is_new_member = false;
             joined
         };
-        coordinator.poll_group_until_ready(&id, &connection.liveness, attempt).await
+        coordinator.poll_group_until_ready(&id, connection, attempt).await
     };
 
     let joined: Result<Joined> = joined.await;
@@ -179,7 +179,7 @@ pub(in crate::kafka) async fn sync(connection: &Connection, request: SyncGroupRe
         let (id, _) = authorize_group(connection, &request.group_id).await?;
         let coordinator = &connection.server.coordinator;
         coordinator
-            .poll_group_until_ready(&id, &connection.liveness, |group| {
+            .poll_group_until_ready(&id, connection, |group| {
                 group.sync(caller, &assignments, contact_now(connection))
             })
             .await
@@ -204,16 +204,18 @@ pub(in crate::kafka) async fn heartbeat(
         let coordinator = &connection.server.coordinator;
         // If the coordinator computes the assignments, it also has to notice new partitions.
         let now = Instant::now();
-        if let (Some((subscription, true)), _) =
-            coordinator.update_group(&id, |group| group.subscription_and_staleness(member_id, now)).await?
-        {
+        let inspect = |group: &mut Group| {
+            coordinator.account_loaded_group(&connection.user, &id, group);
+            group.subscription_and_staleness(member_id, now)
+        };
+        if let (Some((subscription, true)), _) = coordinator.update_group(&id, inspect).await? {
             let partitions = resolve_subscription(connection, &permissions, &subscription).await?;
             let refresh = |group: &mut Group| {
                 group
                     .as_consumer_group()
                     .map(|group| group.set_subscription(member_id, subscription, partitions, now))
             };
-            coordinator.update_group(&id, refresh).await?;
+            coordinator.update_group_as(Some(&connection.user), &id, refresh).await?;
         }
         Ok(coordinator.update_group(&id, |group| group.heartbeat(caller, contact_now(connection))).await?.0?)
     };

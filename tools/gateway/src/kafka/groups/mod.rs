@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   membership.rs, consumer_heartbeat.rs ──► coordinator.rs ──► group.rs ──► classic_group.rs, consumer_group.rs
-//!   offsets.rs, admin.rs ──► offset_store.rs
+//!   offsets.rs, admin.rs, expiry.rs ──► offset_store.rs
 //!   txn_offset_commit.rs, handover.rs ──► pending_offsets.rs
 //! ```
 //!
@@ -18,6 +18,7 @@ mod classic_group;
 mod consumer_group;
 pub(super) mod consumer_heartbeat;
 pub(super) mod coordinator;
+pub(super) mod expiry;
 mod group;
 pub(super) mod group_id;
 mod handover;

@@ -8,7 +8,7 @@ use sequor_client::{
     protocol::{ProcessedRecordCounts, parent_or_own_name},
     stored::{
         StoredValue as _,
-        groups::{ApplicationState, STATE},
+        groups::{ApplicationState, OWNED_KINDS, STATE},
         kinds,
     },
 };
@@ -27,6 +27,11 @@ impl CommittedOffset {
     pub(super) fn offset(&self) -> i64 {
         self.lag.group.position.0 as i64
     }
+
+    /// Returns when the offset last changed, in milliseconds since the Unix epoch.
+    pub(super) fn updated_ms(&self) -> i64 {
+        self.lag.group.updated_ms
+    }
 }
 
 /// Returns a group's offsets by partition, without their metadata. The rule `read state` allows this.
@@ -36,6 +41,7 @@ pub(super) async fn read_offsets(kv: &Kv, id: &GroupId) -> Result<BTreeMap<Strin
         .groups()
         .lags_in_key_range(id.keys_of_all_partitions(kinds::GROUP_OFFSET))
         .await?
+        .try_into_items()?
         .into_iter();
     let committed = |lag: GroupLag| {
         Some((lag.group.filter.topic.clone()?, CommittedOffset { lag, metadata: String::new() }))
@@ -112,6 +118,12 @@ pub(super) fn delete_ops(id: &GroupId, partition: &str) -> [Op; 2] {
         .map(|key| Op::delete(KeyRange::One(key)))
 }
 
+/// Returns the writes that delete a group without members.
+pub(super) fn delete_group_ops(id: &GroupId) -> Vec<Op> {
+    let of_partitions = OWNED_KINDS.map(|kind| id.keys_of_all_partitions(kind));
+    of_partitions.into_iter().chain([KeyRange::One(id.last_active_key())]).map(Op::delete).collect()
+}
+
 /// Deletes the offsets that Kafka's groups have committed for a topic.
 ///
 /// # Errors
@@ -123,6 +135,7 @@ pub(in crate::kafka) async fn delete_topic_offsets(kv: &Kv, topic: &str) -> Resu
         .groups()
         .lags()
         .await?
+        .items
         .iter()
         .filter(|lag| lag.group.filter.topic.as_deref().map(parent_or_own_name) == Some(topic))
     {

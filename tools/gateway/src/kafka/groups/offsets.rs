@@ -24,8 +24,8 @@ use sequor_client::{
 };
 
 use super::{
-    authorize_group, coordinator::group_unchanged_compare, group::Group, group_id::GroupId, member::Caller,
-    offset_store, pending_offsets::fetch_pending_transactions,
+    authorize_group, coordinator::group_unchanged_compare, expiry::fetch_refresh_op, group::Group,
+    group_id::GroupId, member::Caller, offset_store, pending_offsets::fetch_pending_transactions,
 };
 use crate::kafka::{
     connection::Connection,
@@ -100,6 +100,9 @@ async fn commit_allowed_offsets(
     let validated =
         validate_partitions(connection, &id, &permissions, member_id, requested, has_offset).await;
     let now_ms = user.client.wall_clock_ms();
+    // A group with members cannot expire.
+    let is_member = caller.generation >= 0;
+    let refresh = if is_member { None } else { fetch_refresh_op(&user.kv, &id, &before, now_ms).await? };
 
     for _ in 0..ATTEMPTS_MAX {
         let mut ops_by_partition = BTreeMap::new();
@@ -121,15 +124,14 @@ async fn commit_allowed_offsets(
                 results.collect()
             })
             .await?;
-        if ops_by_partition.values().all(Vec::is_empty) {
+        let refresh = refresh.clone().filter(|_| !ops_by_partition.is_empty());
+        let ops: Vec<_> = ops_by_partition.into_values().flatten().chain(refresh).collect();
+        if ops.is_empty() {
             return Ok(results);
         }
 
         let fenced = Transaction::new().when(group_unchanged_compare(&id, revision));
-        let done = user
-            .kv
-            .transact(ops_by_partition.into_values().flatten().fold(fenced, Transaction::then))
-            .await?;
+        let done = user.kv.transact(ops.into_iter().fold(fenced, Transaction::then)).await?;
         if done.failed_compare.is_none() {
             return Ok(results);
         }

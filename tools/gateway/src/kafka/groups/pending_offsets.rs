@@ -9,7 +9,7 @@ use sequor_client::{
 };
 use serde::{Deserialize, Serialize};
 
-use super::{group_id::GroupId, offset_store};
+use super::{expiry::fetch_refresh_op, group_id::GroupId, offset_store};
 use crate::kafka::{error::Result, stored::PENDING_OFFSETS, transactions::transactional_id::TransactionalId};
 
 /// The bytes that the writes of one offset take, apart from the names and the metadata.
@@ -47,7 +47,8 @@ impl PendingOffsets {
         let each = self.0.iter().map(|(partition, pending)| {
             3 * group.as_str().len() + 4 * partition.len() + pending.metadata.len() + COMMIT_OVERHEAD_BYTES
         });
-        group.pending_offsets_key(id).len() + each.sum::<usize>()
+        let refresh = group.last_active_key().len() + COMMIT_OVERHEAD_BYTES;
+        group.pending_offsets_key(id).len() + refresh + each.sum::<usize>()
     }
 
     /// Returns the writes that commit the offsets, without those of deleted topics.
@@ -64,6 +65,7 @@ impl PendingOffsets {
             tokio::try_join!(offset_store::read_offsets_with_metadata(kv, group), topic_ids)?;
 
         let now_ms = kv.client().wall_clock_ms();
+        let refresh = fetch_refresh_op(kv, group, &before, now_ms).await?;
         let current = self.0.iter().filter(|(_, it)| it.topic_id.is_some_and(|id| topic_ids.contains(&id)));
         let ops = current.flat_map(|(partition, it)| {
             offset_store::commit_ops(
@@ -74,7 +76,7 @@ impl PendingOffsets {
                 now_ms,
             )
         });
-        Ok(ops.collect())
+        Ok(ops.chain(refresh).collect())
     }
 
     #[cfg(test)]

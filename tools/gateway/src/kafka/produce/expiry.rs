@@ -1,166 +1,158 @@
-//! Deletes the producers of Kafka clients that have been idle for a day, like Kafka's `producer.id.expiration.ms`.
+//! Deletes the producers of idle Kafka clients. `sweeper.rs` decides when.
 //!
-//! A key holds the time and the end offset of the log at the last sweep. A day later, one gateway replaces it, and
-//! deletes the producers without a batch since that offset. So a producer is deleted after one to two idle days.
+//! The brokers cannot deduplicate the retries of a deleted producer. So a producer *expires* only after a day without a
+//! batch, like Kafka's `producer.id.expiration.ms`. Near a limit of producer names, it may be *evicted* earlier, but
+//! never within [`RETRY_WINDOW_MS`]. A client that still runs then continues as `failed_batches.rs` describes.
 
-use std::time::Duration;
+use std::collections::BTreeSet;
 
 use futures_util::future::try_join_all;
+use kafka_protocol::ResponseError;
 use sequor_client::{
-    CallError, CasResult, Client, KvError, Offset,
-    protocol::{ProducerInfo, Rejection},
-    stored::StoredValue as _,
+    CallError, Client, Offset,
+    protocol::{LimitedResourceKind, ProducerInfo, Rejection, ResourceUsage, RetireRequest, SequenceOutcome},
 };
-use tokio::time::sleep;
 
 use super::idempotent::{EpochStart, NAME_PREFIX};
-use crate::kafka::{
-    stored::{PRODUCER_SWEEP, ProducerSweep},
-    transactions,
-};
-use crate::server::error_response::format_error_chain;
+use crate::kafka::error::KafkaError;
 
-/// Minimum time between two sweeps, in milliseconds.
-const SWEEP_INTERVAL_MS: i64 = 24 * 3_600_000;
-/// Interval between two checks whether a sweep is due.
-const CHECK_INTERVAL: Duration = Duration::from_secs(600);
+/// Time after a producer's newest batch, in milliseconds, during which its retries are always deduplicated.
+pub(in crate::kafka) const RETRY_WINDOW_MS: i64 = 15 * 60_000;
+/// Number of producers that are deleted concurrently.
+const CONCURRENT_DELETIONS: usize = 256;
 
-/// Number of random bits in a producer id. The bits above them hold the hour in which it was assigned, and are never 0.
-const RANDOM_BITS: u32 = 47;
-const HOURS_PERIOD: i64 = (1 << (63 - RANDOM_BITS)) - 1;
-const HOUR_MS: i64 = 3_600_000;
-
-/// Returns a new producer id.
-pub(in crate::kafka) fn new_producer_id(now_ms: i64) -> i64 {
-    let hour = 1 + (now_ms / HOUR_MS).rem_euclid(HOURS_PERIOD);
-    hour << RANDOM_BITS | rand::random_range(0..1_i64 << RANDOM_BITS)
-}
-
-/// Returns whether a producer id is old enough for a sweep to have deleted it. The clocks may differ by an hour.
-pub(super) fn may_have_expired(producer_id: i64, now_ms: i64) -> bool {
-    let hour = producer_id >> RANDOM_BITS;
-    let age_hours = (1 + now_ms / HOUR_MS - hour).rem_euclid(HOURS_PERIOD);
-    hour > 0 && (SWEEP_INTERVAL_MS / HOUR_MS - 1..HOURS_PERIOD - 1).contains(&age_hours)
-}
-
-/// Sweeps whenever it is due. Never returns.
-pub(in crate::kafka) async fn run_expiry_sweeps(client: &Client) {
-    loop {
-        sleep(CHECK_INTERVAL).await;
-        if let Err(error) = async { sweep_if_due(client, client.time_ms().await?).await }.await {
-            tracing::warn!(
-                "cannot delete the producers of idle Kafka clients: {}",
-                format_error_chain(&error)
-            );
-        }
-    }
-}
-
-async fn sweep_if_due(client: &Client, now_ms: i64) -> Result<(), KvError> {
-    let kv = client.kv();
-    let has_transactional_ids = transactions::expiry::has_transactional_ids(&kv).await?;
+/// Returns whether any Kafka client has a producer.
+pub(in crate::kafka) async fn has_producers(client: &Client) -> Result<bool, CallError> {
     let first = client.producers().list(NAME_PREFIX, 2).await?.producers;
-    if !has_transactional_ids && !first.iter().any(|producer| producer.name.starts_with(NAME_PREFIX)) {
-        return Ok(());
-    }
-
-    let end = client.end().await?.end;
-    let key = PRODUCER_SWEEP.key("last");
-    let stored = kv.get(key.clone()).await?;
-    let last = stored.as_ref().map(ProducerSweep::decode).transpose()?;
-    if last.is_some_and(|last| now_ms - last.at_ms < SWEEP_INTERVAL_MS) {
-        return Ok(());
-    }
-
-    let value = ProducerSweep { at_ms: now_ms, log_end: end }.encode();
-    let replaced = match stored {
-        Some(stored) => kv.update(key, value, stored.modified).await?,
-        None => kv.create(key, value).await?,
-    };
-    if let (CasResult::Written { .. }, Some(last)) = (replaced, last) {
-        delete_idle_producers(client, last.log_end).await?;
-        if has_transactional_ids {
-            transactions::expiry::sweep(&kv, now_ms).await?;
-        }
-    }
-    Ok(())
+    Ok(first.iter().any(|producer| producer.name.starts_with(NAME_PREFIX)))
 }
 
-/// Deletes the producers of Kafka clients that have no batch at or after the log offset `idle_before`.
-async fn delete_idle_producers(client: &Client, idle_before: Offset) -> Result<(), CallError> {
-    let is_idle = |producer: &ProducerInfo| {
+/// Returns how many producers to evict. Eviction starts when three quarters of the cluster's limit or of a principal's
+/// share are in use, and ends at one half. The rest is for the producers that are opened in the meantime.
+pub(in crate::kafka) fn excess_name_count(usage: &[ResourceUsage]) -> usize {
+    let near_limit =
+        usage.iter().filter(|it| it.of == LimitedResourceKind::Names && 4 * it.count >= 3 * it.limit);
+    near_limit.map(|it| it.count - it.limit / 2).max().unwrap_or(0) as usize
+}
+
+/// Deletes up to `count_max` producers of Kafka clients that have no batch at or after the log offset `idle_before`,
+/// starting with the one that has been idle longest. Returns their number.
+pub(in crate::kafka) async fn delete_idle_producers(
+    client: &Client,
+    idle_before: Offset,
+    count_max: usize,
+) -> Result<usize, CallError> {
+    let idle = list_idle_producers(client, idle_before).await?;
+    let mut remaining = idle.into_iter();
+    let mut deleted_count = 0;
+    let mut blocking_groups = BTreeSet::new();
+    loop {
+        let chunk = remaining.by_ref().take(CONCURRENT_DELETIONS.min(count_max - deleted_count));
+        let deletions: Vec<_> = chunk.map(|request| try_delete(client, request)).collect();
+        if deletions.is_empty() {
+            return Ok(deleted_count);
+        }
+        for rejection in try_join_all(deletions).await? {
+            deleted_count += usize::from(rejection.is_none());
+            if let Some(rejection @ Rejection::ProducerInUse { group, .. }) = &rejection
+                && blocking_groups.insert(group.clone())
+            {
+                tracing::warn!("cannot delete idle producers of Kafka clients: {rejection}");
+            }
+        }
+    }
+}
+
+/// Returns the requests that delete the idle producers unless they write again, in the order of their newest batches.
+async fn list_idle_producers(client: &Client, idle_before: Offset) -> Result<Vec<RetireRequest>, CallError> {
+    let is_idle = |producer: &&ProducerInfo| {
         producer.name.starts_with(NAME_PREFIX)
             && EpochStart::from_producer_info(producer).is_some()
-            && producer.batches.last().is_none_or(|newest| newest.offset < idle_before)
+            && producer.batches.last().is_none_or(|newest| {
+                // An open transaction cannot commit without its producers.
+                newest.offset < idle_before && !matches!(newest.outcome, SequenceOutcome::Staged { .. })
+            })
     };
 
+    let mut idle = Vec::new();
     let mut next = Some(NAME_PREFIX.to_owned());
     while let Some(from) = next.filter(|from| from.starts_with(NAME_PREFIX)) {
         let page = client.producers().list(from, u32::MAX).await?;
-        let deletions = page.producers.iter().filter(|it| is_idle(it)).map(async |producer| {
-            match client.producers().delete(&producer.name).await {
-                // A consumer group still needs the name.
-                Err(CallError::Rejected(Rejection::ProducerInUse { .. })) => Ok(false),
-                deleted => deleted,
-            }
-        });
-        try_join_all(deletions.collect::<Vec<_>>()).await?;
+        idle.extend(page.producers.iter().filter(is_idle).map(|it| {
+            // A producer without a batch has nothing to deduplicate, but its first batch may be in flight.
+            let newest = it.batches.last().map_or(idle_before, |newest| newest.offset);
+            (newest, RetireRequest { producer: it.id, epoch: it.epoch, delete: true, if_next: Some(it.next) })
+        }));
         next = page.next;
     }
-    Ok(())
+    idle.sort_unstable_by_key(|(newest, _)| *newest);
+    Ok(idle.into_iter().map(|(_, request)| request).collect())
+}
+
+/// Returns the rejection if the producer has been used since it was listed, or if a consumer group needs its name.
+async fn try_delete(client: &Client, request: RetireRequest) -> Result<Option<Rejection>, CallError> {
+    match client.call(request).await {
+        Ok(_) => Ok(None),
+        Err(error @ CallError::Rejected(Rejection::PermissionDenied { .. })) => Err(error),
+        Err(CallError::Rejected(rejection)) => Ok(Some(rejection)),
+        Err(error) => Err(error),
+    }
+}
+
+/// Converts the error of opening a producer. If no name is free, only a new producer fails. One that `resumes` after
+/// its deletion gets an error that clients retry.
+pub(super) fn to_open_error(error: CallError, resumes: bool) -> KafkaError {
+    let CallError::Rejected(
+        full @ (Rejection::TooMany { of: LimitedResourceKind::Names, .. }
+        | Rejection::ShareExceeded { of: LimitedResourceKind::Names, .. }),
+    ) = &error
+    else {
+        return error.into();
+    };
+
+    let code = if resumes { ResponseError::NotEnoughReplicas } else { ResponseError::PolicyViolation };
+    let text = format!(
+        "{full}. An idempotent Kafka producer takes one name for each partition, so reuse producers. At this limit, \
+         the gateways free such a name about 20 minutes after its last batch"
+    );
+    KafkaError::new_logged(code, text)
 }
 
 #[cfg(test)]
 mod tests {
     use sequor_broker::testing::Cluster;
-    use sequor_client::{
-        Record,
-        protocol::{
-            Epoch, ProducerId, Sequence,
-            batch::{Batch, BatchBuilder},
-        },
-    };
+    use sequor_client::{ConsumerGroupState, RecordFilter, stored::StoredValue as _};
 
     use super::*;
-    use crate::kafka::{
-        produce::idempotent::reload_producer_and_append, wire::record_batch::ProducerSequence,
-    };
+    use crate::kafka::produce::test_producer::TestProducer;
 
-    #[test]
-    fn a_producer_id_tells_whether_it_may_have_expired() {
-        let assigned_ms = 1_800_000_000_000;
-        let id = new_producer_id(assigned_ms);
-        let after = [-1, 0, 22, 24, 20_000].map(|hours| may_have_expired(id, assigned_ms + hours * HOUR_MS));
-        assert_eq!((id >= 0, after), (true, [false, false, false, true, true]));
-        assert!(!may_have_expired(9, assigned_ms), "no gateway has assigned it");
+    #[tokio::test]
+    async fn a_batch_between_the_listing_and_the_deletion_keeps_its_producer() {
+        let cluster = Cluster::start(1).await.unwrap();
+        let client = &Client::connect(&cluster.client_config()).await.unwrap();
+        let producer = TestProducer::new(client, 0);
+        producer.send(None, 0).await.unwrap();
+
+        let idle = list_idle_producers(client, Offset(1)).await.unwrap();
+        assert_eq!(producer.send(None, 1).await, Ok(Offset(1)));
+        assert!(try_delete(client, idle[0]).await.unwrap().is_some());
+        assert_eq!(producer.send(None, 1).await, Ok(Offset(1)), "the retry is still deduplicated");
     }
 
     #[tokio::test]
-    async fn only_kafka_producers_that_were_idle_for_a_whole_interval_are_deleted() {
+    async fn a_group_that_needs_a_producer_is_named_and_keeps_only_that_producer() {
         let cluster = Cluster::start(1).await.unwrap();
         let client = &Client::connect(&cluster.client_config()).await.unwrap();
-        let append = async |name, sequence| {
-            let mut batch = BatchBuilder::new();
-            let sequence = ProducerSequence { producer_id: 1, epoch: 0, sequence, is_transactional: false };
-            batch.push(&Record::new("x")).unwrap();
-            let batch = Batch::parse(batch.seal(ProducerId(0), Epoch(0), Sequence(0))).unwrap();
-            reload_producer_and_append(client, name, sequence, batch, Ok(()), None).await.unwrap();
-        };
+        let needed = TestProducer::new(client, 0);
+        let filter = RecordFilter { producer: Some(needed.name(None)), ..RecordFilter::default() };
+        let group = ConsumerGroupState { name: "audit".into(), filter, ..Default::default() };
+        client.kv().put(group.storage_key(), group.encode()).await.unwrap();
+        needed.send(None, 0).await.unwrap();
+        TestProducer::new(client, 0).send(None, 0).await.unwrap();
 
-        let names_after_sweep = async |now_ms| {
-            sweep_if_due(client, now_ms).await.unwrap();
-            Vec::from_iter(
-                client.producers().list("", 10).await.unwrap().producers.into_iter().map(|it| it.name),
-            )
-        };
-
-        client.producer("kafka/native").open().await.unwrap();
-        append("kafka/busy", 0).await;
-        append("kafka/idle", 0).await;
-        assert_eq!(names_after_sweep(0).await.len(), 3);
-
-        append("kafka/busy", 1).await;
-        assert_eq!(names_after_sweep(SWEEP_INTERVAL_MS - 1).await.len(), 3);
-        assert_eq!(names_after_sweep(SWEEP_INTERVAL_MS).await, ["kafka/busy", "kafka/native"]);
+        assert_eq!(delete_idle_producers(client, Offset(2), 1).await.unwrap(), 1);
+        let idle = list_idle_producers(client, Offset(2)).await.unwrap();
+        let rejection = try_delete(client, idle[0]).await.unwrap();
+        assert!(matches!(rejection, Some(Rejection::ProducerInUse { group, .. }) if group == "audit"));
     }
 }

@@ -21,7 +21,7 @@ use std::{
 use kafka_protocol::ResponseError;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::expiry::may_have_expired;
+use super::producer_id::may_have_expired;
 use crate::kafka::{
     error::{KafkaError, Result},
     wire::record_batch::ProducerSequence,

@@ -23,7 +23,7 @@ use sequor_client::{
 };
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::{PendingAppend, append_request};
+use super::{PendingAppend, append_request, expiry::to_open_error};
 use crate::kafka::{
     connection::Connection,
     error::{KafkaError, Result},
@@ -47,7 +47,7 @@ const ATTEMPTS_MAX: usize = 8;
 const CACHED_MAX: usize = 10_000;
 
 /// Returns the name of the producer: `kafka/USER/ID/TOPIC`. A name that would be too long ends with a hash.
-fn producer_name(user: Option<&str>, producer_id: i64, topic: &str) -> String {
+pub(super) fn producer_name(user: Option<&str>, producer_id: i64, topic: &str) -> String {
     let name = format!("{NAME_PREFIX}{}/{producer_id}/{topic}", user.unwrap_or("local"));
     if name.len() <= NAME_BYTES_MAX {
         return name;
@@ -335,7 +335,7 @@ async fn load_or_open_producer(
         let open = OpenProducerRequest { name: name.into(), instance, expected_epoch };
         current = match client.call(open).await {
             Err(CallError::Rejected(Rejection::Fenced { .. })) => client.producers().get(name).await?,
-            opened => Some(opened?),
+            opened => Some(opened.map_err(|error| to_open_error(error, first_kafka_sequence != 0))?),
         };
     }
     Err(contention_error())

@@ -5,6 +5,9 @@ pub(super) mod anonymous;
 pub(super) mod expiry;
 pub(super) mod failed_batches;
 pub(super) mod idempotent;
+pub(super) mod producer_id;
+#[cfg(test)]
+pub(super) mod test_producer;
 
 use std::sync::Arc;
 

@@ -6,11 +6,12 @@
 //! Kafka inherits each of the two limits separately, but a topic's own retention has both. So a topic that sets one
 //! limit copies the other from its rule. If the rule changes later, the copy counts as a setting of the topic.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use kafka_protocol::ResponseError;
 use sequor_client::{
-    KeyRange, Kv, TopicInfo, TopicRetention, protocol::limits::BATCH_BYTES_MAX, stored::StoredValue as _,
+    Compare, CompareOp, KeyRange, Kv, KvError, Op, RangeQuery, TopicInfo, TopicRetention, Transaction,
+    protocol::limits::BATCH_BYTES_MAX, stored::StoredValue as _,
 };
 use serde::{Deserialize, Serialize};
 
@@ -24,6 +25,9 @@ use crate::kafka::{
 const TOPIC_SOURCE: i8 = 1;
 const RULE_SOURCE: i8 = 3;
 const DEFAULT_SOURCE: i8 = 5;
+/// Maximum total size in bytes of a topic's settings without an effect. The gateway stores them under its own identity,
+/// so no quota of the user applies.
+const IGNORED_BYTES_MAX: usize = 4 << 10;
 
 /// The value and the source of each setting, by name.
 pub(super) type DescribedSettings = BTreeMap<String, (String, i8)>;
@@ -139,6 +143,13 @@ impl TopicConfig {
                 Some(value) => {
                     check_setting(name, value)?;
                     self.ignored.insert(name.to_owned(), value.to_owned());
+                    if self.ignored.iter().map(|(name, value)| name.len() + value.len()).sum::<usize>()
+                        > IGNORED_BYTES_MAX
+                    {
+                        return Err(invalid(&format!(
+                            "settings of at most {IGNORED_BYTES_MAX} bytes in total"
+                        )));
+                    }
                 }
                 None => drop(self.ignored.remove(name)),
             },
@@ -189,6 +200,50 @@ impl TopicConfig {
     }
 }
 
+/// Deletes the settings of topics that a native client has deleted.
+pub(in crate::kafka) async fn delete_unused_configs(kv: &Kv) -> Result<(), KvError> {
+    // A topic exists before its settings are stored, so they are read first.
+    let stored = kv.all(RangeQuery::new(TOPIC_CONFIG.all_keys()).keys_only()).await?.page.items;
+    let topics = kv.client().topics().list("").await?;
+    let used: BTreeSet<_> = topics.iter().map(|topic| TOPIC_CONFIG.key(&topic.name)).collect();
+    for item in stored {
+        if !used.contains(&item.key) {
+            let key = KeyRange::One(item.key);
+            let unchanged = Compare::Modified(key.clone(), CompareOp::Equal, item.modified);
+            kv.transact(Transaction::new().when(unchanged).then(Op::delete(key))).await?;
+        }
+    }
+    Ok(())
+}
+
 fn to_setting(limit: u64) -> i64 {
     i64::try_from(limit).unwrap_or(i64::MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use sequor_broker::testing::Cluster;
+    use sequor_client::Client;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn stored_settings_are_bounded_and_do_not_outlive_their_topic() {
+        let cluster = Cluster::start(1).await.unwrap();
+        let client = Client::connect(&cluster.client_config()).await.unwrap();
+        let kv = &client.kv();
+        let mut config = TopicConfig::default();
+        let name = "leader.replication.throttled.replicas";
+        assert!(config.clone().set(name, Some(&"x".repeat(IGNORED_BYTES_MAX))).is_err());
+        config.set(name, Some("*")).unwrap();
+        for topic in ["deleted", "kept"] {
+            let created = client.topics().create(topic, TopicRetention::Inherited).await.unwrap();
+            config.store(kv, &created).await.unwrap();
+        }
+
+        client.topics().delete("deleted").await.unwrap();
+        delete_unused_configs(kv).await.unwrap();
+        let stored = kv.all(RangeQuery::new(TOPIC_CONFIG.all_keys())).await.unwrap().page.items;
+        assert_eq!(Vec::from_iter(stored.into_iter().map(|item| item.key)), [TOPIC_CONFIG.key("kept")]);
+    }
 }

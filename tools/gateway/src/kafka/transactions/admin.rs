@@ -188,7 +188,7 @@ async fn fetch_open_producers(connection: &Connection) -> Result<HashMap<String,
     for (owner, staged) in fetch_staged_transactions(connection).await? {
         if !staged.topics.is_empty()
             && let Some(id) = TransactionalId::from_owner(&owner)
-            && let Some(StoredState { state, .. }) = StoredState::load(&gateway.kv, &id).await?
+            && let Some(StoredState { state, .. }) = StoredState::load_if_decodable(&gateway.kv, &id).await?
         {
             let producer = ProducerState::default()
                 .with_producer_id(ProducerId(state.producer.id))

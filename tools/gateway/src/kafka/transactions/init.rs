@@ -18,7 +18,7 @@ use super::{
 use crate::kafka::{
     connection::Connection,
     error::{KafkaError, Result},
-    produce::expiry::new_producer_id,
+    produce::producer_id::new_producer_id,
     wire::request::RequestHeader,
 };
 

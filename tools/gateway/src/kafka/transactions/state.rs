@@ -80,12 +80,16 @@ impl StoredState {
         kv.get(id.state_key()).await?.map(|item| Self::decode(id.clone(), &item)).transpose()
     }
 
+    /// Omits undecodable states, which `sequor check` reports.
     pub(super) async fn load_all(kv: &Kv) -> Result<Vec<Self>, KvError> {
         let items = kv.all(RangeQuery::new(TRANSACTION_STATE.all_keys())).await?.page.items;
-        items
-            .iter()
-            .filter_map(|item| Some(Self::decode(TransactionalId::from_state_key(&item.key)?, item)))
-            .collect()
+        let decode = |item: &KeyValue| Self::decode(TransactionalId::from_state_key(&item.key)?, item).ok();
+        Ok(items.iter().filter_map(decode).collect())
+    }
+
+    /// Like [`StoredState::load`], for a request about many ids. The health report names an undecodable state.
+    pub(super) async fn load_if_decodable(kv: &Kv, id: &TransactionalId) -> Result<Option<Self>, KvError> {
+        Ok(kv.get(id.state_key()).await?.and_then(|item| Self::decode(id.clone(), &item).ok()))
     }
 
     /// Reads the state for a producer's request.

@@ -8,19 +8,21 @@ use std::{
 use futures_util::future::try_join_all;
 use sequor_cli_common::{cluster_monitor::printable_excerpt, exit_codes::CliError};
 use sequor_client::{
-    Client, ConsumerGroupState, GroupLag,
+    Client, ConsumerGroupState, GroupLag, Listing,
     protocol::{parent_or_own_name, partition::split_name},
     stored::kinds::GROUP_OFFSET,
 };
 use serde_json::{Value, json};
 
-use super::{Page, Query};
+use super::{Page, Query, with_decode_errors};
 
 /// Returns one page of whole groups. With a name, it covers only their partitions that read this topic or partition.
 pub(super) async fn list(client: &Client, query: &Query) -> Result<Value, CliError> {
     let is_wanted = |topic: String| topic == query.name || parent_or_own_name(&topic) == query.name;
     let mut by_name = BTreeMap::<_, Vec<_>>::new();
-    for lag in client.groups().lags_in_key_range(GROUP_OFFSET.range_for_name_prefix(&query.prefix)).await? {
+    let listing =
+        client.groups().lags_in_key_range(GROUP_OFFSET.range_for_name_prefix(&query.prefix)).await?;
+    for lag in listing.items {
         let name = whole_group_name(&lag.group).to_owned();
         let reads_topic = query.name.is_empty() || lag.group.filter.topic_selector().is_some_and(is_wanted);
         if reads_topic && name.starts_with(&query.prefix) {
@@ -29,17 +31,17 @@ pub(super) async fn list(client: &Client, query: &Query) -> Result<Value, CliErr
     }
 
     let groups: Vec<_> = by_name.into_iter().collect();
-    Ok(Page::new(&groups, query.skip).to_json(|(name, lags)| summarize(name, lags)))
+    let page = Page::new(&groups, query.skip).to_json(|(name, lags)| summarize(name, lags));
+    Ok(with_decode_errors(page, &listing.decode_errors))
 }
 
 pub(super) async fn describe(client: &Client, query: &Query) -> Result<Value, CliError> {
     let name = &query.name;
     let mut lags = client.groups().lags_of(name).await?;
+    let mut decode_errors = Vec::new();
     if lags.is_empty() {
-        lags = client
-            .groups()
-            .lags_in_key_range(GROUP_OFFSET.range_for_name_prefix(&format!("{name}/")))
-            .await?;
+        let below = GROUP_OFFSET.range_for_name_prefix(&format!("{name}/"));
+        Listing { items: lags, decode_errors } = client.groups().lags_in_key_range(below).await?;
         lags.retain(|lag| whole_group_name(&lag.group) == name);
         lags.sort_by(|one, other| split_name(&one.group.name).cmp(&split_name(&other.group.name)));
     }
@@ -49,7 +51,8 @@ pub(super) async fn describe(client: &Client, query: &Query) -> Result<Value, Cl
 
     let page = Page::new(&lags, query.skip);
     let rows = try_join_all(page.items.iter().map(|lag| describe_partition(client, lag))).await?;
-    Ok(json!({ "group": summarize(name, &lags), "partitions": page.json_with_rows(&rows) }))
+    let view = json!({ "group": summarize(name, &lags), "partitions": page.json_with_rows(&rows) });
+    Ok(with_decode_errors(view, &decode_errors))
 }
 
 /// Returns `GROUP` for the partition `GROUP/N`, and `kafka/GROUP` for a Kafka group's `kafka/GROUP/TOPIC#N`.

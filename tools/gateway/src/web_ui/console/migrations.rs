@@ -2,14 +2,14 @@
 
 use std::{cmp::Reverse, collections::HashMap};
 
-use futures_util::future::try_join_all;
+use futures_util::future::join_all;
 use sequor_cli_common::{exit_codes::CliError, reports::migrations::describe_event};
-use sequor_client::Client;
+use sequor_client::{Client, KvError, Listing};
 use sequor_migrate_state::{LoggedEvent, MigrationEvent, Migrator};
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use super::{Page, Query};
+use super::{Page, Query, with_decode_errors};
 
 /// Number of events that a set's page shows.
 const EVENTS_MAX: usize = 10;
@@ -29,11 +29,14 @@ enum ScriptState {
 pub(super) async fn list(client: &Client, query: &Query) -> Result<Value, CliError> {
     let names = Migrator::list_names(client, &query.prefix).await?;
     let page = Page::new(&names, query.skip);
-    let rows = try_join_all(page.items.iter().map(|name| summarize_set(Migrator::new(client, name)))).await?;
-    Ok(page.json_with_rows(&rows))
+    let mut rows = Listing::default();
+    for summary in join_all(page.items.iter().map(|name| summarize_set(Migrator::new(client, name)))).await {
+        rows.push(summary.map(Some))?;
+    }
+    Ok(with_decode_errors(page.json_with_rows(&rows.items), &rows.decode_errors))
 }
 
-async fn summarize_set(migrator: Migrator) -> Result<Value, CliError> {
+async fn summarize_set(migrator: Migrator) -> Result<Value, KvError> {
     let scripts = migrator.migrations().await?;
     let databases = migrator.registered_databases().await?;
     let runner = migrator.current_runner_name().await?;

@@ -17,7 +17,8 @@ use axum::{
     response::{IntoResponse as _, Response},
 };
 use futures_util::FutureExt as _;
-use sequor_client::Client;
+use sequor_cli_common::reports::decode_errors;
+use sequor_client::{Client, stored::DecodeError};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
@@ -76,6 +77,14 @@ pub(crate) async fn serve_console(client: &Client, request: Request) -> Result<R
         _ => return Err(HttpError::malformed("`view` is missing or unknown: reload the page")),
     };
     Ok(([(CACHE_CONTROL, "no-store")], Json(read_with_timeout(read).await?)).into_response())
+}
+
+/// Adds the keys that cannot be decoded, if there are any, to the JSON of a list.
+fn with_decode_errors(mut page: Value, errors: &[DecodeError]) -> Value {
+    if !errors.is_empty() {
+        page["undecodable"] = decode_errors::describe(errors).into();
+    }
+    page
 }
 
 /// Up to [`ROWS_MAX`] items of a list.

@@ -1,17 +1,20 @@
 //! Id sequences. Ids are strings, because JavaScript rounds numbers above 2^53.
 
 use sequor_cli_common::exit_codes::CliError;
-use sequor_client::{Client, IdSequenceError, IdSequenceInfo};
+use sequor_client::{Client, IdSequenceError, IdSequenceInfo, KvError, Listing};
 use serde_json::{Value, json};
 
-use super::{Page, Query};
+use super::{Page, Query, with_decode_errors};
 
 pub(super) async fn list(client: &Client, query: &Query) -> Result<Value, CliError> {
-    let mut sequences = client.id_sequences(&query.prefix).await?;
+    let Listing { items: mut sequences, mut decode_errors } = client.id_sequences(&query.prefix).await?;
     sequences.retain(|sequence| !sequence.is_deleted);
     let mut page = Page::new(&sequences, query.skip).to_json(to_json);
-    page["are_ids_paused"] = are_ids_paused(client).await?.into();
-    Ok(page)
+    match are_ids_paused(client).await {
+        Err(KvError::Decode(error)) => decode_errors.push(error),
+        is_paused => page["are_ids_paused"] = is_paused?.into(),
+    }
+    Ok(with_decode_errors(page, &decode_errors))
 }
 
 /// Returns a sequence, and one page of its unconfirmed ranges.
@@ -29,7 +32,7 @@ pub(super) async fn describe(client: &Client, query: &Query) -> Result<Value, Cl
     Ok(json!({ "sequence": to_json(&status.info), "ranges": ranges, "are_ids_paused": is_paused }))
 }
 
-async fn are_ids_paused(client: &Client) -> Result<bool, CliError> {
+async fn are_ids_paused(client: &Client) -> Result<bool, KvError> {
     Ok(client.recovery().status().await?.is_some_and(|status| status.state.are_ids_paused))
 }
 

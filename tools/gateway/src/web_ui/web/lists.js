@@ -22,9 +22,10 @@ export function showLists({ at_ms: now, locks, schedules }) {
   );
 }
 
-function note({ rows, more, error }, none) {
+function note({ rows, more, error, undecodable }, none) {
   const stale = rows.length > 0 ? "Showing the last known state. " : "";
   if (error) return element("p", "empty", withCode(`${stale}This list cannot be read: ${error}`));
+  if (undecodable) return element("p", "empty", withCode(`This list is incomplete: ${undecodable}`));
   if (more > 0) return element("p", "empty", `And ${formatNumber(more)} more.`);
   return rows.length === 0 && element("p", "empty", withCode(none));
 }

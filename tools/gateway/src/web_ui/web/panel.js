@@ -54,7 +54,8 @@ export function panel(parameters, render, { once = false, missing, denied } = {}
     if (signal.aborted) return;
     const isOutage = status >= 500;
     const isReplaced = status === 403 && denied !== undefined;
-    fill(problem, status !== 200 && !isReplaced && alert("bad", `This data cannot be read: ${error}`));
+    const omissions = (view?.undecodable ?? []).map((text) => alert("warning", `This list is incomplete: ${text}`));
+    fill(problem, status !== 200 && !isReplaced && alert("bad", `This data cannot be read: ${error}`), omissions);
     // The last result stays during an outage.
     if (status === 200) fill(content, view === null ? note(missing) : render(view));
     else if (!isOutage || container.ariaBusy) fill(content, isReplaced && denied(), once && isOutage && retry());
