@@ -4,12 +4,12 @@ use std::time::Duration;
 
 use sequor_broker::core::IoDriverStats;
 use sequor_client::{
-    CallError, Client, FenceScope, KeyRange, LimitedResourceKind, Offset, Op, Record, Rejection,
+    CallError, Client, FenceScope, KeyRange, LimitedResourceKind, Offset, Op, RangeQuery, Record, Rejection,
     StagedAction, Transaction, UnprocessedPolicy, UsedProducers,
     protocol::{
         AclRule, BrokerId, CertificateExpiry, CertificateKind, GetStatusRequest, Instance, KeepAliveRequest,
         OpenSessionRequest, ProducerId, ReleaseCursor, ReleaseRequest, Response, SessionPurpose,
-        TransactionOwner,
+        TransactionOwner, stored::kinds,
     },
 };
 use sequor_state::state_machine::StateMachine;
@@ -17,7 +17,7 @@ use sequor_state::state_machine::StateMachine;
 use crate::{
     harness::with_cluster,
     manual_cluster::{ManualCluster, append_request, open_request},
-    principals::{assert_needs, audited_changes, connect_as},
+    principals::{assert_needs, audited_changes, connect_as, grant},
 };
 
 const HOUR: Duration = Duration::from_secs(3600);
@@ -129,7 +129,8 @@ fn release_keeps_data_positions_and_what_other_clients_use() {
         let rules = "append producer:*, append topic:orders, read topic:orders, write keys:, fence keys:, lock *, \
                      group billing, ids invoice";
         let old = connect_as(&cluster, &admin, "old", rules).await;
-        let new = connect_as(&cluster, &admin, "new", rules).await;
+        let new =
+            connect_as(&cluster, &admin, "new", &rules.replace("fence keys:", "fence keys:shared/")).await;
         let orders = || ["tea", "cake"].map(|text| Record::new(text).with_topic("orders"));
         let fenced_lock = |client: &Client, name: &'static str| {
             client.lock(name).ttl(HOUR).fence(FenceScope::Prefix(name.into())).acquire()
@@ -144,6 +145,24 @@ fn release_keeps_data_positions_and_what_other_clients_use() {
         old.kv().put("key", "kept").await.unwrap();
         old.kv().put_with_ttl("expiring", "kept", HOUR).await.unwrap();
         old.leases().grant(HOUR).await.unwrap();
+        fenced_lock(&old, "delegated/").await.unwrap().release().await.unwrap();
+        grant(&admin, "worker", "fence keys:delegated/").await;
+        let pinned = old.lock("pinned").ttl(HOUR).acquire().await.unwrap();
+        let entry = old
+            .kv()
+            .all(RangeQuery::new(kinds::LOCK_ENTRY.range_for_name("pinned")))
+            .await
+            .unwrap()
+            .page
+            .items
+            .remove(0);
+        let lease = Some(old.leases().grant(HOUR).await.unwrap());
+        let attach = |key, value| Op::Put { key, value, previous: false, lease, keeps_lease: false };
+        let pin = Transaction::new()
+            .then(attach(entry.key, entry.value.unwrap()))
+            .then(attach("pin".into(), "".into()));
+        old.kv().transact(pin).await.unwrap();
+        drop(pinned);
         for client in [&old, &new] {
             fenced_lock(client, "shared/").await.unwrap().release().await.unwrap();
         }
@@ -155,6 +174,9 @@ fn release_keeps_data_positions_and_what_other_clients_use() {
             old.kv().transact(Transaction::new().then(open)).await.unwrap();
         }
 
+        assert!(
+            admin.acls().held_resources("old").await.unwrap().contains(&(LimitedResourceKind::Topics, 1))
+        );
         let refused = admin.acls().release("old", UsedProducers::Keep).await.unwrap_err();
         assert!(matches!(refused, CallError::Rejected(Rejection::PrincipalHasRules { .. })), "{refused}");
         admin.acls().revoke_all("old").await.unwrap();
@@ -167,7 +189,7 @@ fn release_keeps_data_positions_and_what_other_clients_use() {
         kept.retain(|(of, _)| !matches!(of, IdempotencyKeys | RecordBytes));
         assert_eq!(
             kept,
-            [(Leases, 1), (Names, 2), (Topics, 1), (Fences, 1), (ProducerFences, 1), (Transactions, 1)]
+            [(Leases, 1), (Names, 2), (Topics, 1), (Fences, 2), (ProducerFences, 1), (Transactions, 1)]
         );
         assert!(admin.transactions().list().await.unwrap()[0].failure.is_some());
         assert!(audited_changes(&admin, "admin").await.contains(&"resources released: old".to_owned()));
@@ -179,6 +201,7 @@ fn release_keeps_data_positions_and_what_other_clients_use() {
         for key in ["key", "expiring"] {
             assert!(new.kv().get(key).await.unwrap().is_some(), "{key}");
         }
+        new.lock("pinned").acquire().await.unwrap();
         new.kv().put("own/a", "").await.unwrap();
         let fenced = new.kv().put("shared/a", "").await.unwrap_err();
         assert!(matches!(fenced.rejection(), Some(Rejection::FencingTokenRequired { is_held: false, .. })));

@@ -136,7 +136,7 @@ fn quota_limits_the_size_of_the_keys_that_a_client_may_write() {
     assert_eq!(
         rejection.to_string(),
         "nothing was written: billing would store 1010 bytes, which exceeds its quota `limit keys:1kB`. Delete data, \
-         or ask an administrator to raise the quota with `sequor access grant billing`"
+         or ask an administrator to raise the quota with `sequor access grant`"
     );
 
     let usage = ResourceUsage {

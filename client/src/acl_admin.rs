@@ -174,11 +174,11 @@ impl Acls<'_> {
         Ok(self.client.kv().delete(kinds::ACL_RULE.range_for_name(client)).await?)
     }
 
-    /// Returns each shared resource of which a revoked client holds some, with the amount.
+    /// Returns each shared resource of which a client holds some, with the amount.
     ///
     /// # Errors
     ///
-    /// Fails like [`Acls::release`].
+    /// Returns [`CallError::Rejected`] if the caller is not an administrator.
     pub async fn held_resources(self, client: &str) -> Result<Vec<(LimitedResourceKind, u64)>, CallError> {
         let request = ReleaseRequest { principal: client.to_owned(), deletes_producers: false, from: None };
         Ok(self.client.call(request).await?.held)
@@ -187,8 +187,8 @@ impl Acls<'_> {
     /// Releases the leases, locks, sessions, staged transactions, fences and producer names of a revoked client.
     /// Returns what it [still holds](Acls::held_resources).
     ///
-    /// The release keeps records, topics, keys, leases with a user's key, and the fences and producer names that
-    /// another client has used. A lock is released at once, as by [`Leases::revoke`](crate::Leases::revoke).
+    /// The release keeps records, topics, keys, leases with a user's key and no lock, and the fences and producer names
+    /// that other clients use. A lock is released at once, as by [`Leases::revoke`](crate::Leases::revoke).
     ///
     /// # Errors
     ///

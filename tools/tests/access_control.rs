@@ -87,7 +87,7 @@ fn each_command_needs_its_own_acl_rule_and_no_other() {
         let rejected = run_as(&cluster, "shipping", args);
         assert_eq!(rejected.status.code(), Some(6), "{args:?} with {others:?}: {rejected:?}");
         let stderr = String::from_utf8(rejected.stderr).unwrap();
-        assert!(stderr.contains("sequor access grant shipping '"), "{stderr}");
+        assert_eq!(stderr.contains("sequor access grant shipping '"), rule != "admin", "{stderr}");
         cluster.run_ok(&["access", "revoke", "shipping", "--all"]);
 
         // The rule that `explain` names is sufficient.

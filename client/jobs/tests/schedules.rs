@@ -329,6 +329,21 @@ fn abandoned_run_is_interrupted_without_waiting_for_the_lease() {
 /// A schedule cannot be removed during a run, because removing and re-adding it would lose the state that prevents
 /// overlapping runs.
 #[test]
+fn claim_without_a_lease_does_not_block_the_removal() {
+    simulate(1, 1, |cluster| async move {
+        let client = cluster.client().await.unwrap();
+        let schedules = ScheduleClient::new(&client);
+        let sync = schedule("sync", "* * * * *", "UTC", MissedRunPolicy::All, OverlappingRunPolicy::Wait);
+        schedules.replace("sync", sync, START_MS).await.unwrap();
+        let forged = "\0cron\0claim\0sync\0forged";
+        client.kv().put(forged, "").await.unwrap();
+
+        schedules.remove("sync").await.unwrap();
+        assert_eq!(client.kv().get(forged).await.unwrap(), None);
+    });
+}
+
+#[test]
 fn schedule_can_be_replaced_but_not_removed_during_a_run() {
     simulate(1, 1, |cluster| async move {
         let client = cluster.client().await.unwrap();

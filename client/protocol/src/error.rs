@@ -333,7 +333,7 @@ pub enum Rejection {
     /// The write would exceed the client's storage quota for keys or records.
     #[error(
         "nothing was written: {client} would store {bytes} bytes, which exceeds its quota `{limit}`. Delete data, or \
-         ask an administrator to raise the quota with `sequor access grant {client}`"
+         ask an administrator to raise the quota with `sequor access grant`"
     )]
     StorageQuotaExceeded {
         /// The client's name.
@@ -596,6 +596,11 @@ fn permission_denied_message(client: &str, missing_rule: &str) -> String {
         return format!(
             "permission denied: {client} has no ACL rules. Ask an administrator to grant some: `sequor access explain \
              {client} -- COMMAND` shows those that a command needs"
+        );
+    }
+    if missing_rule == "admin" {
+        return format!(
+            "permission denied: {client} needs the ACL rule `admin`. Ask an administrator to do this instead"
         );
     }
     let narrower = if missing_rule.ends_with(" *") { ", or with a name instead of `*`" } else { "" };

@@ -173,6 +173,13 @@ impl AclTable {
         client != ADMINISTRATOR && self.grants_of(client).is_empty()
     }
 
+    /// Returns whether any principal other than an administrator has a permission.
+    pub(crate) fn is_granted_to_any(&self, wanted: &AclPermission) -> bool {
+        self.grants_by_principal
+            .iter()
+            .any(|(name, grants)| grants.allows(wanted) && !self.is_administrator(name))
+    }
+
     /// Returns whether `impersonator` may impersonate `client`.
     pub(super) fn may_impersonate(&self, impersonator: &str, client: &str) -> bool {
         let wanted = AclPermission::Impersonate(client.into());

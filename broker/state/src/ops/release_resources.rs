@@ -2,17 +2,18 @@
 //!
 //! | item | is released, unless |
 //! |---|---|
-//! | a session | it is a lease with a user's key |
+//! | a session | it is a lease with a user's key, and holds no lock |
 //! | a staged transaction | its owner is an existing key. It then fails, and keeps its entry |
 //! | a producer name | it has used a sequence number, another principal has opened it, or a group needs it |
-//! | a fence | it is held, another principal has held it, or it protects an existing producer name |
+//! | a fence | it is held, another principal has held it or may use it, or it protects an existing producer name |
 //!
 //! The log stores a [`Release`], followed by the effects that single requests would have.
 
 use sequor_protocol::{
-    FenceScope, ProducerId, Rejection, ReleaseCursor, ReleaseRequest, ReleaseResponse, Response, Sequence,
-    SessionPurpose, TransactionError, TransactionId,
+    AclPermission, FenceScope, ProducerId, Rejection, ReleaseCursor, ReleaseRequest, ReleaseResponse,
+    Response, Sequence, SessionPurpose, TransactionError, TransactionId,
     limits::{KV_KEY_BYTES_MAX, LEASE_KEYS_BYTES_MAX},
+    stored::kinds,
 };
 use serde::{Deserialize, Serialize};
 
@@ -68,7 +69,7 @@ impl StateMachine {
     /// Evaluates a request to release resources, without changing the state.
     pub(super) fn evaluate_release(&self, request: &ReleaseRequest) -> EvaluationResult {
         let principal = request.principal.clone();
-        if !self.kv.acl().has_no_rules(&principal) {
+        if request.from.is_some() && !self.kv.acl().has_no_rules(&principal) {
             return EvaluationResult::Reject(Rejection::PrincipalHasRules { client: principal });
         }
 
@@ -109,7 +110,10 @@ impl ReleasePage {
                 return ReleaseCursor::Sessions(id);
             }
             let has_user_keys = || before.kv.lease_keys(id, b"\x01").next().is_some();
-            if session.owner == self.owner && !(session.purpose == SessionPurpose::Lease && has_user_keys()) {
+            let holds_lock = || before.kv.lease_keys(id, &[]).any(|key| kinds::LOCK_ENTRY.contains(&key));
+            if session.owner == self.owner
+                && (session.purpose != SessionPurpose::Lease || !has_user_keys() || holds_lock())
+            {
                 let end = self.state.build_end_session_op(id, true);
                 self.removal_count += end.key_deletions.len();
                 self.add_effect(EntryEffect::EndSession(LoggedOp::new(end)));
@@ -162,6 +166,7 @@ impl ReleasePage {
             if holder.ownership.is_exclusive_to(self.owner)
                 && !before.sessions.is_alive(holder.lease)
                 && !protects_producer
+                && !before.kv.acl().is_granted_to_any(&AclPermission::Fence(scope.clone()))
             {
                 self.removal_count += 1;
                 self.bytes += scope.name_len() + 4;

@@ -304,6 +304,14 @@ impl ScheduleClient {
     /// Returns [`ScheduleError::Running`] while a run is executing, because a new schedule with the same name could
     /// otherwise run the command concurrently. Returns [`ScheduleError::NotFound`] if the schedule does not exist.
     pub async fn remove(&self, name: &str) -> Result<(), ScheduleError> {
+        // No worker writes a claim without a lease. Such a key would never expire.
+        let claims = self.kv.all(RangeQuery::new(CLAIM.range_for_name(name)).keys_only()).await?;
+        for claim in claims.page.items.into_iter().filter(|claim| claim.lease.is_none()) {
+            let key = KeyRange::One(claim.key);
+            let unchanged = Compare::Modified(key.clone(), CompareOp::Equal, claim.modified);
+            self.kv.transact(Transaction::new().when(unchanged).then(Op::delete(key))).await?;
+        }
+
         let exists = Compare::Version(KeyRange::One(DEFINITION.key(name)), CompareOp::Greater, 0);
         let mut remove =
             Transaction::new().when(exists).when(keys_absent_compare(CLAIM.range_for_name(name)));

@@ -13,9 +13,9 @@ use sequor_client::{Client, LimitedResourceKind, UsedProducers};
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
-The command keeps records, topics, keys, committed offsets and id sequences. It also keeps leases with a user's key, \
-and the fences and producer names that another client has used. Locks are released at once, so stop the client's \
-programs first. Without --yes, the command only shows what the client holds.
+The command keeps records, topics, keys, committed offsets and id sequences. It also keeps schedules, leases with \
+a user's key, and the fences and producer names that other clients use. Locks are released at once, so stop the \
+client's programs first. Without --yes, the command only shows what the client holds.
 
 Examples:
   sequor access revoke billing --all

@@ -62,7 +62,7 @@ pub(super) fn required_rules(program: clap::Command, command: &[OsString]) -> Re
     rules.filter(|rules: &Vec<_>| !rules.is_empty()).ok_or_else(|| {
         let known: Vec<_> = RULE_TEMPLATES.iter().map(|(command, _)| *command).collect();
         CliExitCode::Usage.with_message(format!(
-            "cannot derive the rules that `{}` needs from its arguments. Give a rule instead of the command. \
+            "cannot derive the rules that `{}` needs with these arguments. Give a rule instead of the command. \
              Supported commands: {}",
             sanitize(name),
             known.join(", ")
