@@ -321,7 +321,8 @@ mod tests {
     use prost::Message as _;
 
     use super::*;
-    use crate::{etcd::messages::RangeRequest, server::request_body::BodyMemory};
+    use crate::etcd::messages::RangeRequest;
+    use crate::server::request_body::BodyMemory;
 
     fn gzipped_request(key_bytes: usize) -> Vec<u8> {
         let message =
