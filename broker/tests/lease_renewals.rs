@@ -69,7 +69,8 @@ fn idle_lock_holders_waiters_and_groups_write_under_10_mb_a_day() {
             idle.push((lock, waiting, holder.consumer(&name).join().await.unwrap()));
         }
 
-        sleep(MINUTE).await;
+        // The idle write sessions of the clients end first.
+        sleep(3 * MINUTE).await;
         let counters = async || holder.call(GetStatusRequest).await.unwrap().status.counters;
         let before = counters().await;
         sleep(10 * MINUTE).await;
