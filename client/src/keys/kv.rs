@@ -692,7 +692,8 @@ impl Kv {
 
 /// Returns whether the brokers rejected a request because this client can get no more of a resource.
 fn is_full(error: &KvError, resource: LimitedResourceKind) -> bool {
-    matches!(error.rejection(), Some(Rejection::TooMany { of, .. } | Rejection::ShareExceeded { of, .. }) if *of == resource)
+    use Rejection::{ShareExceeded, TooMany};
+    matches!(error.rejection(), Some(TooMany { of, .. } | ShareExceeded { of, .. }) if *of == resource)
 }
 
 /// Returns whether the brokers rejected a write because of its content rather than its session.
