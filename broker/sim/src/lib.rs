@@ -7,6 +7,7 @@
 //! | module | contents |
 //! |---|---|
 //! | `world.rs` | the event queue, and a run from start to quiescence |
+//! | `shrink.rs` | minimizing the fault schedule of a failing seed |
 //! | `brokers/` | the brokers, each on a simulated machine with a clock and a disk |
 //! | `client/` | clients that write and read with the real client core, and record their results |
 //! | `network/` | connections, and bandwidth, delay, loss, duplication, reordering, full queues and partitions |
@@ -41,6 +42,7 @@ pub mod fuzz;
 mod membership_change_workload;
 mod network;
 mod random;
+mod shrink;
 #[cfg(feature = "virtual")]
 mod skip_idle_time;
 #[cfg(feature = "virtual")]
@@ -50,6 +52,7 @@ mod world;
 pub use checks::invariants::InvariantViolation;
 pub use coverage::StateCoverageCounters;
 pub use faults::{FaultProfile, FaultSchedule};
+pub use shrink::shrink_fault_schedule;
 #[cfg(feature = "virtual")]
 pub use virtual_cluster::{NetworkProfile, SimulatedCluster, SimulatedProcess, SimulationBuilder, simulate};
-pub use world::{SimulationSummary, fault_schedule, replay, run, shrink_fault_schedule};
+pub use world::{SimulationSummary, fault_schedule, replay, run};

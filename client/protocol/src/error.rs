@@ -12,8 +12,9 @@ use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
 use super::{
-    BrokerId, Epoch, FeatureLevelError, FenceScope, LeaseId, LimitedResourceKind, Offset, Revision,
-    SegmentResourceKind, Sequence, Timeline, Token, TopicError, TransactionError,
+    BrokerId, Epoch, FeatureLevelError, FenceScope, InvalidRequestPart, LeaseId, LimitedResourceKind,
+    MembershipError, Offset, ProtocolFeature, Revision, SegmentResourceKind, Sequence, Timeline, Token,
+    TopicError, TransactionError,
     encoding::{decode_prefix, encode_into},
 };
 
@@ -564,9 +565,7 @@ impl Rejection {
             | Self::TimelineMismatch { .. } => RetryClass::Permanent,
         }
     }
-}
 
-impl Rejection {
     /// Returns whether another writer has taken over the request's producer, or its lock has ended. A fence on a topic,
     /// on keys or on the log does not count, because opening the producer again does not overcome it.
     #[must_use]
@@ -620,105 +619,6 @@ fn invalid_counter_message(key: &[u8], found: Option<u64>) -> String {
     }
 }
 
-/// The reason why a membership change was rejected.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
-pub enum MembershipError {
-    /// No member has this id.
-    UnknownMember,
-    /// The id is not higher than every id that the cluster has used.
-    IdAlreadyUsed {
-        /// The highest id that was ever used.
-        newest: BrokerId,
-    },
-    /// Another member has this id, address or certificate.
-    Conflict {
-        /// The conflicting member.
-        by: BrokerId,
-    },
-    /// The cluster has the maximum number of members.
-    TooManyMembers {
-        /// The maximum number of members.
-        limit: u64,
-    },
-    /// The change would remove the last voter.
-    LastVoter,
-    /// The member is not a voter, so it cannot become the leader.
-    NotVoter,
-    /// The previous membership change is still in progress.
-    ChangeInProgress,
-    /// The leader has not received a message from the member recently.
-    Unreachable,
-    /// The member has not caught up with the log.
-    Lagging {
-        /// Number of entries by which the member is behind.
-        lag: u64,
-    },
-    /// After the change, the reachable voters would not form a quorum. The cluster could then neither accept writes nor
-    /// undo the change.
-    NoQuorum {
-        /// Number of voters that the leader could reach after the change, including itself.
-        reachable: u64,
-        /// Number of voters after the change.
-        voters: u64,
-    },
-    /// The member is still receiving a snapshot.
-    ReceivingSnapshot {
-        /// Share of the snapshot's entries that the member has stored, from 0 to 100.
-        percent: u8,
-    },
-}
-
-impl MembershipError {
-    fn retry_class(self) -> RetryClass {
-        match self {
-            Self::ChangeInProgress
-            | Self::Unreachable
-            | Self::Lagging { .. }
-            | Self::NoQuorum { .. }
-            | Self::ReceivingSnapshot { .. } => RetryClass::Backoff,
-            Self::UnknownMember
-            | Self::IdAlreadyUsed { .. }
-            | Self::Conflict { .. }
-            | Self::TooManyMembers { .. }
-            | Self::LastVoter
-            | Self::NotVoter => RetryClass::Permanent,
-        }
-    }
-}
-
-impl std::fmt::Display for MembershipError {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match self {
-            Self::UnknownMember => f.write_str("is not a member of this cluster"),
-            Self::IdAlreadyUsed { newest } => {
-                write!(f, "cannot be added: ids are never reused, and the ids up to {newest} have been used")
-            }
-            Self::Conflict { by } => {
-                write!(f, "would have the same id, address or certificate as broker {by}")
-            }
-            Self::TooManyMembers { limit } => {
-                write!(f, "cannot be added: a cluster has at most {limit} members")
-            }
-            Self::LastVoter => f.write_str("is the only voter, and cannot leave"),
-            Self::NotVoter => f.write_str("is not a voter, and cannot become the leader"),
-            Self::ChangeInProgress => {
-                f.write_str("cannot be changed yet: another membership change is in progress")
-            }
-            Self::Unreachable => f.write_str("does not respond to the leader: is it running?"),
-            Self::ReceivingSnapshot { percent } => {
-                write!(f, "has received {percent}% of a snapshot: `sequor member list` shows its progress")
-            }
-            Self::Lagging { lag } => write!(f, "is {lag} log entries behind the leader"),
-            Self::NoQuorum { reachable, voters } => write!(
-                f,
-                "cannot be changed now: only {reachable} of the {voters} voters would be connected afterwards, which \
-                 is not a quorum. Start the other voters first"
-            ),
-        }
-    }
-}
-
 /// The wire format of a rejection: its class and message, which every version can decode, then its code and fields.
 impl Rejection {
     pub(super) fn encode(&self, body: &mut BytesMut) {
@@ -750,182 +650,6 @@ impl SegmentResourceKind {
             Self::Memory => {
                 "it has reached its memory mapping limit; raise the limit (ulimit -v, LimitAS=, vm.max_map_count)"
             }
-        }
-    }
-}
-
-/// The part of a request that is too large, corrupt or malformed, as named in a [`Rejection`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
-pub enum InvalidRequestPart {
-    /// A frame's header.
-    FrameHeader,
-    /// A frame's body.
-    Body,
-    /// A handshake message.
-    Hello,
-    /// A batch as a whole.
-    Batch,
-    /// The records in a batch.
-    Records,
-    /// A key, of a record or of the key-value view.
-    Key,
-    /// A record's headers.
-    Headers,
-    /// A producer's name.
-    Name,
-    /// The list of fencing tokens.
-    Tokens,
-    /// The deadline.
-    Deadline,
-    /// The digest of a batch's records.
-    Digest,
-    /// A transaction.
-    Transaction,
-    /// A revision in a read that must not have one.
-    Revision,
-    /// The retention time of old key versions, in milliseconds.
-    History,
-    /// The scope of a fence.
-    Scope,
-    /// A fence op in a transaction that puts no key.
-    Fence,
-    /// The keys that are attached to one lease.
-    LeaseKeys,
-    /// The sessions to keep alive.
-    Sessions,
-    /// The id or the address of a member.
-    Member,
-    /// The CPU budget of a transaction. See [`TRANSACTION_WORK_UNITS_MAX`](super::limits::TRANSACTION_WORK_UNITS_MAX).
-    WorkUnits,
-    /// A transaction that writes to the audit log.
-    Audit,
-    /// The bulk deletions of one transaction.
-    BulkDeletions,
-    /// The fencing tokens that a client sends without knowing their scopes. Only the client library reports this.
-    UnscopedTokens,
-    /// The note that annotates a producer.
-    Note,
-    /// A topic's name.
-    Topic,
-    /// The batches of one branch of a transaction.
-    Batches,
-    /// The number of subtopics of a topic.
-    Subtopics,
-    /// The ops on staged transactions in one branch of a transaction.
-    StagedOps,
-}
-
-impl InvalidRequestPart {
-    /// Returns the unit that follows the size in the message of [`Rejection::TooLarge`]. It is empty for a count, or if
-    /// this part has several limits.
-    fn size_unit(self) -> &'static str {
-        match self {
-            Self::Body
-            | Self::Hello
-            | Self::Batch
-            | Self::Key
-            | Self::Name
-            | Self::Note
-            | Self::Topic
-            | Self::Transaction
-            | Self::LeaseKeys => " bytes",
-            Self::Deadline | Self::History => " ms",
-            Self::WorkUnits => " work units or more",
-            _ => "",
-        }
-    }
-
-    /// Returns the advice that ends the message of [`Rejection::TooLarge`].
-    fn too_large_advice(self) -> &'static str {
-        match self {
-            Self::Tokens => ": write to fewer fenced scopes",
-            Self::WorkUnits => ": read, compare or delete less at a time",
-            Self::BulkDeletions => ": split the transaction",
-            Self::Batches => ": order the records by topic, or split the transaction",
-            _ => "",
-        }
-    }
-}
-
-impl std::fmt::Display for InvalidRequestPart {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str(match self {
-            Self::FrameHeader => "frame header",
-            Self::Body => "request body",
-            Self::Hello => "hello",
-            Self::Batch => "batch",
-            Self::Records => "record list",
-            Self::Key => "key",
-            Self::Headers => "record headers",
-            Self::Name => "producer name",
-            Self::Note => "producer note",
-            Self::Topic => "topic name",
-            Self::Batches => "the number of batches in the transaction",
-            Self::Subtopics => "the number of partitions after the first",
-            Self::StagedOps => "the number of ops on staged transactions",
-            Self::Tokens => "the number of fencing tokens in the request",
-            Self::UnscopedTokens => "the number of fencing tokens passed to this client",
-            Self::Deadline => "deadline",
-            Self::Digest => "content digest",
-            Self::Transaction => "transaction",
-            Self::Revision => "revision",
-            Self::Scope => "scope: keys that start with a zero byte cannot be fenced",
-            Self::Fence => "transaction: to set a fence, it must also put a key",
-            Self::LeaseKeys => "the total size of the keys attached to one lease",
-            Self::Sessions => "list of sessions",
-            Self::Member => "id or address of a member",
-            Self::Audit => "transaction: only the brokers can write to the audit log",
-            Self::WorkUnits => "the work of the transaction",
-            Self::BulkDeletions => "the number of deleted ranges with more than 1024 keys",
-            Self::History => "the retention time of old key versions",
-        })
-    }
-}
-
-/// A protocol feature that a broker may not support, as named in [`Rejection::Unsupported`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
-pub enum ProtocolFeature {
-    /// A protocol version.
-    Version(u16),
-    /// A kind of frame.
-    Kind(u16),
-    /// A kind of stream.
-    Stream(u8),
-    /// A batch format.
-    BatchFormat(u8),
-    /// Unknown flag bits.
-    Flags(u16),
-    /// A compression codec.
-    Codec(u8),
-    /// A digest hash.
-    DigestHash(u8),
-    /// A kind of item in a chunk of the log.
-    LogItemKind(u32),
-    /// A feature level above the cluster's.
-    Level(u16),
-}
-
-impl std::fmt::Display for ProtocolFeature {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match self {
-            Self::Version(v) => write!(f, "protocol version {v}"),
-            Self::Kind(k) => {
-                write!(f, "frame kind {k}. Upgrade all brokers, and run `sequor upgrade finalize`")
-            }
-            Self::Stream(k) => write!(f, "stream kind {k}"),
-            Self::BatchFormat(v) => write!(f, "batch format {v}"),
-            Self::Flags(bits) => write!(f, "flags {bits:#06x}"),
-            Self::Codec(c) => write!(f, "compression codec {c}"),
-            Self::DigestHash(h) => write!(f, "digest hash {h}"),
-            Self::Level(level) => {
-                write!(
-                    f,
-                    "an operation that needs feature level {level}. Upgrade all brokers, and run `sequor upgrade finalize`"
-                )
-            }
-            Self::LogItemKind(kind) => write!(f, "log item kind {kind}"),
         }
     }
 }

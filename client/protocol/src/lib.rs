@@ -4,6 +4,7 @@
 //! |---|---|
 //! | `ops/` | the requests and responses, one file per operation |
 //! | `message.rs`, `error.rs` | the handshake and the context of every request; the reasons for a rejection |
+//! | `invalid_request.rs`, `membership_error.rs` | the details of some rejections |
 //! | `frame.rs`, `frame_body.rs`, `encoding.rs`, `byte_array_serde.rs` | framing; message and value encoding |
 //! | `record.rs`, `batch.rs`, `compression.rs`, `stored_batch.rs` | records, batches, compression, stored batches |
 //! | `topic.rs` | topics: their names, retention and errors |
@@ -33,10 +34,12 @@ mod frame_body;
 mod host_name;
 mod ids;
 mod into_bytes;
+mod invalid_request;
 mod key_ranges;
 mod kv;
 mod limited_resources;
 pub mod limits;
+mod membership_error;
 mod message;
 pub mod ops;
 pub mod partition;
@@ -58,9 +61,11 @@ pub use fence_scope::FenceScope;
 pub use host_name::parse_host_name_and_port;
 pub use ids::*;
 pub use into_bytes::IntoBytes;
+pub use invalid_request::{InvalidRequestPart, ProtocolFeature};
 pub use key_ranges::KeyRanges;
 pub use kv::{KeyPage, KeyRange, KeyValue, RangeQuery};
 pub use limited_resources::{LimitedResourceKind, ResourceUsage};
+pub use membership_error::MembershipError;
 pub use message::*;
 pub use ops::*;
 pub use record_filter_index::{FilterSet, MatchedRecordOffsets, entries_prefixing};
