@@ -85,8 +85,8 @@ impl Dispatcher {
             path if log::is_log_path(path) => self.log.handle(user, request).await,
             path if path.starts_with(ids::PATH) => Box::pin(ids::allocate(&user, request)).await,
             web_ui::LIVE_PATH => self.ui.serve_live_updates(&user, &request),
-            web_ui::VALUE_PATH => web_ui::serve_full_value(&user.client, request).await,
-            web_ui::CONSOLE_PATH => web_ui::serve_console(&user.client, request).await,
+            web_ui::VALUE_PATH => web_ui::serve_read(&user, request, web_ui::serve_full_value).await,
+            web_ui::CONSOLE_PATH => web_ui::serve_read(&user, request, web_ui::serve_console).await,
             web_ui::BUTTON_PATH => self.ui.forward_button_press(&user, request).await,
             path => web_ui::serve_static_file(request.method(), path)
                 .ok_or_else(|| HttpError::new(404, "not found: topics are at /v1/log/TOPIC")),

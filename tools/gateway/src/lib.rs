@@ -35,8 +35,8 @@ use sequor_cli_common::{
     terminal::buffered_stdout,
 };
 use sequor_client::{
-    Client, Config,
-    protocol::{ListMembersRequest, ReadConsistency, Timeline},
+    CallError, Client, Config,
+    protocol::{ListMembersRequest, ReadConsistency, Rejection, Timeline},
 };
 use server::{
     Protocol,
@@ -54,6 +54,7 @@ use crate::{
     etcd::EtcdApi,
     kafka::{AdvertisedAddress, KafkaServer},
     log::LogApi,
+    server::request_body::BodyMemory,
     web_ui::WebUi,
 };
 
@@ -242,14 +243,23 @@ async fn serve(args: GatewayArgs, global: &GlobalArgs) -> Result<(), CliError> {
         () = wait_for_shutdown(&mut stop) => return Ok(()),
         connected = connect_and_hash_timeline(&config) => connected?,
     };
+    tokio::spawn(warn_if_without_rules(client.clone()));
 
     let mut listeners = Vec::new();
     let mut kafka = None;
+    let response_budget = BodyMemory::for_gateway();
     if let Some((listener, address)) = kafka_listener {
         let default = || advertised_host(address).parse().expect("it has a host and a port");
         let advertised = args.kafka_advertise.unwrap_or_else(default);
-        let server =
-            KafkaServer::start(&config, auth.clone(), advertised.clone(), timeline, args.max_watches).await?;
+        let server = KafkaServer::start(
+            &config,
+            auth.clone(),
+            advertised.clone(),
+            timeline,
+            args.max_watches,
+            response_budget.clone(),
+        )
+        .await?;
         listeners.push((listener, Arc::clone(kafka.insert(server)) as Arc<dyn Protocol>));
         buffered_stdout::print_notice("sequor gateway", &format!("Kafka clients connect to {advertised}"));
     }
@@ -260,7 +270,7 @@ async fn serve(args: GatewayArgs, global: &GlobalArgs) -> Result<(), CliError> {
     }
     let has_users = auth.is_required();
     let dispatcher: Arc<dyn Protocol> = Arc::new(Dispatcher {
-        gateway: GatewayState::new(auth, client.clone(), args.max_watches).with_tls(tls.clone()),
+        gateway: GatewayState::new(auth, tls.clone(), client.clone(), args.max_watches, response_budget),
         etcd: EtcdApi::start(client.clone(), timeline, url.clone(), args.etcd).await,
         log: LogApi::new(timeline, args.long_poll),
         ui: WebUi::new(args.dev, tls.is_some()),
@@ -292,6 +302,18 @@ async fn wait_for_shutdown(signals: &mut ShutdownSignalListener) {
     while matches!(signals.next().await, ShutdownSignal::HungUp) {
         tracing::info!(
             "ignoring SIGHUP: certificates and bearer tokens are reloaded when their files change"
+        );
+    }
+}
+
+/// Logs a warning if the gateway's principal has no ACL rules. The gateway keeps running, because they can be granted
+/// later.
+async fn warn_if_without_rules(client: Client) {
+    // Any rule allows this request.
+    if let Err(CallError::Rejected(Rejection::PermissionDenied { client: name, .. })) = client.end().await {
+        tracing::warn!(
+            "this gateway is not ready, because {name} has no ACL rules. To serve the principal USER, run `sequor \
+             access grant {name} 'impersonate USER, gateway *'`"
         );
     }
 }

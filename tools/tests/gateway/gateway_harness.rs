@@ -30,7 +30,7 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 /// A running gateway. It is killed when it is dropped.
 pub(crate) struct Gateway {
     process: Child,
-    /// What the gateway has logged since it was ready. It is printed if the test fails.
+    /// What the gateway has logged. It is printed if the test fails.
     log_lines: Mutex<mpsc::Receiver<String>>,
     /// The gateway's base URL: `http://127.0.0.1:PORT`.
     pub(crate) url: String,
@@ -76,8 +76,10 @@ impl Gateway {
 
         let mut lines = BufReader::new(process.stderr.take().unwrap()).lines();
         let mut kafka_address = None;
+        let (sender, log_lines) = mpsc::channel();
         let ready = lines.find_map(|line| {
             let line = line.unwrap();
+            sender.send(line.clone()).unwrap();
             if let Some((_, address)) = line.split_once("Kafka clients connect to ") {
                 kafka_address = Some(address.to_owned());
             }
@@ -85,9 +87,14 @@ impl Gateway {
             url.strip_suffix("/v1/log/TOPIC").or(url.strip_suffix("/readyz")).map(str::to_owned)
         });
         let url = ready.expect("the gateway prints its URL");
-        let (sender, log_lines) = mpsc::channel();
         thread::spawn(move || lines.map_while(Result::ok).try_for_each(|line| sender.send(line)));
         Self { process, log_lines: Mutex::new(log_lines), url, kafka_address }
+    }
+
+    /// Waits until the gateway has logged a line that contains `text`.
+    pub(crate) fn wait_for_log(&mut self, text: &str) {
+        let lines = self.log_lines.get_mut().unwrap();
+        while !lines.recv_timeout(TIMEOUT).expect(text).contains(text) {}
     }
 
     /// Sends a signal to the process, to pause or resume it.

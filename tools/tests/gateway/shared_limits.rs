@@ -2,7 +2,17 @@
 
 use std::{fs, time::Duration};
 
-use axum::http::{Request, request::Builder};
+use axum::{
+    body::Body,
+    http::{Request, request::Builder},
+};
+use futures_util::{FutureExt as _, StreamExt as _, stream::FuturesUnordered};
+use http_body_util::BodyExt as _;
+use hyper::{
+    body::Incoming,
+    client::conn::http2::{self, SendRequest},
+};
+use hyper_util::rt::{TokioExecutor, TokioIo};
 use kafka_protocol::messages::{SaslAuthenticateRequest, SaslHandshakeRequest};
 use sequor_broker::testing::Cluster;
 use sequor_client::Client;
@@ -12,7 +22,7 @@ use tokio::{io::AsyncWriteExt as _, net::TcpStream, time::timeout};
 use crate::gateway::{
     access_control::{rules, start_with_tokens},
     etcd::{Etcd, to_base64},
-    gateway_harness::{Gateway, Http},
+    gateway_harness::{Gateway, Http, create_topic, producer_append},
     kafka::test_client::{KAFKA_LISTEN, KafkaClient, to_str_bytes},
 };
 
@@ -133,4 +143,101 @@ async fn stalled_etcd_requests_exhaust_only_their_users_memory() {
     drop(stalled);
     let served = async { while shop.call("kv/put", put.clone()).await.is_err() {} };
     timeout(TIMEOUT, served).await.expect("closing connections frees the memory");
+}
+
+/// Size of the only record and the only value in the tests of unread responses.
+const VALUE_BYTES: usize = 700_000;
+
+/// Opens an HTTP/2 connection on which a response stalls after 1 KiB unless it is read.
+async fn connect_with_small_window(gateway: &Gateway) -> SendRequest<Body> {
+    let socket = TokioIo::new(connect(gateway).await);
+    let mut builder = http2::Builder::new(TokioExecutor::new());
+    let (requests, connection) = builder.initial_stream_window_size(1024).handshake(socket).await.unwrap();
+    tokio::spawn(connection);
+    requests
+}
+
+/// Reads the start of a large response, and returns the unread rest.
+async fn start_reading(mut connection: SendRequest<Body>, request: Request<Body>) -> Incoming {
+    let mut body = connection.send_request(request).await.unwrap().into_body();
+    let mut received = 0;
+    while received < 512 {
+        received += body.frame().await.unwrap().unwrap().into_data().unwrap().len();
+    }
+    body
+}
+
+/// Asserts that `shop` waits once its unread responses fill its share, that `ops` does not, and that `shop` continues
+/// when it cancels them. A request with a `message` is a gRPC call.
+async fn assert_unread_responses_delay_only_their_user(path: &str, message: Option<&[u8]>) {
+    const FITTING: usize = (128 << 20) / VALUE_BYTES;
+
+    let cluster = Cluster::start(1).await.unwrap();
+    let (gateway, http, admin) = start_with_tokens(&cluster, TOKENS, &[]).await;
+    for user in ["shop", "ops"] {
+        admin
+            .acls()
+            .grant(user, &rules("write keys:, read topic:a, append topic:a, append producer:*"))
+            .await
+            .unwrap();
+    }
+    create_topic(&cluster, "a").await;
+    let value = format!("\"{}\"", "x".repeat(VALUE_BYTES));
+    let append = producer_append(&format!("{}/v1/log/a", gateway.url), "p", 0, 0);
+    let appended = http.send(append.header("authorization", format!("Bearer {OPS}")), &value).await;
+    assert_eq!(appended.status, 200, "{appended:?}");
+    let revision = Etcd { token: OPS, ..Etcd::for_gateway(&gateway) }.put("a", &value).await;
+    let path = path.replace("REVISION", &revision.to_string());
+
+    let request = |token| match message {
+        None => get(&gateway, &path, token).body(Body::empty()).unwrap(),
+        Some(message) => {
+            let call = get(&gateway, &path, token).method("POST").header("content-type", "application/grpc");
+            call.body([&[0, 0, 0, 0, message.len() as u8], message].concat().into()).unwrap()
+        }
+    };
+    let shop = connect_with_small_window(&gateway).await;
+    let ops = connect_with_small_window(&gateway).await;
+    let scenario = async {
+        let mut started: FuturesUnordered<_> =
+            (0..FITTING + 5).map(|_| tokio::spawn(start_reading(shop.clone(), request(SHOP)))).collect();
+        let mut unread: Vec<_> = started.by_ref().take(FITTING - 5).collect().await;
+        for _ in 0..20 {
+            drop(start_reading(ops.clone(), request(OPS)).await);
+        }
+        while let Some(Some(response)) = started.next().now_or_never() {
+            unread.push(response);
+        }
+        assert!(unread.len() <= FITTING, "{} responses are in memory", unread.len());
+        assert!(unread.iter().all(Result::is_ok));
+
+        let etcd = Etcd { token: SHOP, ..Etcd::for_gateway(&gateway) };
+        etcd.call("kv/range", json!({ "key": to_base64("small") })).await.unwrap();
+        drop(unread);
+        while let Some(response) = started.next().await {
+            drop(response.unwrap());
+        }
+    };
+    timeout(TIMEOUT, scenario).await.expect("the responses arrive in time");
+}
+
+#[test]
+async fn unread_events_delay_only_their_user() {
+    assert_unread_responses_delay_only_their_user("/v1/log/a?offset=-1&live=sse", None).await;
+}
+
+#[test]
+async fn unread_ranges_delay_only_their_user() {
+    assert_unread_responses_delay_only_their_user("/etcdserverpb.KV/Range", Some(b"\x0a\x01a")).await;
+}
+
+#[test]
+async fn unread_watches_delay_only_their_user() {
+    let from_revision_1 = b"\x0a\x05\x0a\x01a\x18\x01";
+    assert_unread_responses_delay_only_their_user("/etcdserverpb.Watch/Watch", Some(from_revision_1)).await;
+}
+
+#[test]
+async fn unread_values_of_the_web_ui_delay_only_their_user() {
+    assert_unread_responses_delay_only_their_user("/page/value?key=YQ&revision=REVISION", None).await;
 }

@@ -17,9 +17,10 @@ use axum::{
 };
 use sequor_cli_common::cluster_status::timeout_plus_round_trips;
 use sequor_client::{
-    Client,
+    CallError, Client,
     protocol::{
-        GetEndRequest, GetStatusRequest, GetStatusResponse, ListMembersRequest, ReadConsistency, Revision,
+        GetEndRequest, GetStatusRequest, GetStatusResponse, ListMembersRequest, ReadConsistency, Rejection,
+        Revision,
     },
 };
 use serde_json::json;
@@ -115,14 +116,18 @@ impl GatewayMember {
     /// if `counts_full_disk` is true.
     async fn unhealthy_reason(&self, counts_full_disk: bool) -> Option<&'static str> {
         // Every broker responds to a status request, so the report only explains a failure. Listing the members is a
-        // linearizable read that needs no permission: only a leader with a quorum responds to it.
-        let (members, report) = tokio::join!(
+        // linearizable read that needs no permission: only a leader with a quorum responds to it. Reading the end
+        // offset needs any one ACL rule.
+        let (members, end, report) = tokio::join!(
             timeout(self.broker_timeout(), self.client.call(ListMembersRequest)),
+            timeout(self.broker_timeout(), self.client.end()),
             timeout(self.broker_timeout(), self.client.call(GetStatusRequest)),
         );
         let status = report.ok().and_then(std::result::Result::ok).map(|report| report.status);
+        let has_no_rules = matches!(end, Ok(Err(CallError::Rejected(Rejection::PermissionDenied { .. }))));
 
         match (members, status) {
+            (Ok(Ok(_)), _) if has_no_rules => Some("NO ACL RULES"),
             (Ok(Ok(_)), status) => {
                 let is_full = status.is_some_and(|status| status.exhausted.is_some());
                 (counts_full_disk && is_full).then_some("ALARM NOSPACE")

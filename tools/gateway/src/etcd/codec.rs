@@ -55,7 +55,7 @@ pub(super) enum WireEncoding {
 }
 
 impl WireEncoding {
-    /// Serves a call with one request and one response. The request counts against the meter until the call ends.
+    /// Serves a call with one request and one response. Both count against the meter.
     pub(super) async fn serve_unary<Q: EtcdMessage, A: EtcdMessage, F>(
         self,
         request: Request,
@@ -76,10 +76,18 @@ impl WireEncoding {
             Ok(message) => handle(message).await,
             Err(status) => Err(status),
         };
-        match (self, response) {
+        let encoded = response.and_then(|response| {
+            let encoded =
+                if self == Self::Grpc { encode_grpc(&response) } else { encode_json("", &response, "") };
+            // Clients take most other codes to mean that the request had no effect.
+            meter
+                .attach(encoded)
+                .map_err(|full| Status::unknown(format!("sequor: the request was executed, but {full}")))
+        });
+        match (self, encoded) {
             (_, Err(status)) => self.error_response(status),
-            (Self::Grpc, Ok(response)) => grpc_response(&response),
-            (Self::Json, Ok(response)) => json_response(encode_json("", &response, "").into()),
+            (Self::Grpc, Ok(encoded)) => grpc_response(encoded),
+            (Self::Json, Ok(encoded)) => json_response(encoded.into()),
         }
     }
 
@@ -91,11 +99,14 @@ impl WireEncoding {
         handle: impl FnOnce(EtcdMessageStream<Q>) -> EtcdMessageStream<A> + Send + 'static,
     ) -> Response {
         let request = request.map(|body| metered_body(body, &meter));
-        let decoder = MeteredDecoder(meter.clone(), PhantomData);
+        let codec = Protobuf(meter.clone(), PhantomData);
+        let response_meter = meter.clone();
+        let attach =
+            move |frame: Frame<Bytes>| frame.map_data(|data| response_meter.attach_reservations(data));
         let handle =
             |requests: EtcdMessageStream<Q>| handle(requests.inspect(move |_| meter.end_message()).boxed());
-        match self {
-            Self::Grpc => serve_grpc_stream(request, decoder, handle).await,
+        let response = match self {
+            Self::Grpc => serve_grpc_stream(request, codec, handle).await,
             Self::Json => {
                 let requests = decode_json_stream(request.into_body(), STREAM_REQUEST_BYTES_MAX);
                 let lines = handle(requests).scan(false, |has_failed, response| {
@@ -111,7 +122,8 @@ impl WireEncoding {
                 });
                 json_response(Body::from_stream(lines))
             }
-        }
+        };
+        response.map(|body| Body::new(body.map_frame(attach)))
     }
 
     /// Returns the response for a failed call.
@@ -188,14 +200,18 @@ async fn decode_unary<Q: EtcdMessage>(body: Body, meter: &BodyMeter) -> Result<Q
     }
 }
 
-fn grpc_response(response: &impl EtcdMessage) -> Response {
+fn encode_grpc(response: &impl EtcdMessage) -> Bytes {
     let length = response.encoded_len();
     let mut bytes = Vec::with_capacity(PREFIX_BYTES + length);
     bytes.put_u8(0);
     bytes.put_u32(length as u32);
     response.encode_raw(&mut bytes);
+    bytes.into()
+}
+
+fn grpc_response(encoded: Bytes) -> Response {
     let done = HeaderMap::from_iter([(Status::GRPC_STATUS, HeaderValue::from_static("0"))]);
-    let frames = [Frame::data(Bytes::from(bytes)), Frame::trailers(done)].map(Ok::<_, Infallible>);
+    let frames = [Frame::data(encoded), Frame::trailers(done)].map(Ok::<_, Infallible>);
     let mut response = Response::new(Body::new(StreamBody::new(stream::iter(frames))));
     response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
     response
@@ -203,7 +219,7 @@ fn grpc_response(response: &impl EtcdMessage) -> Response {
 
 async fn serve_grpc_stream<Q: EtcdMessage, A: EtcdMessage>(
     request: Request,
-    decoder: MeteredDecoder<Q>,
+    codec: Protobuf<Q, A>,
     handle: impl FnOnce(EtcdMessageStream<Q>) -> EtcdMessageStream<A> + Send,
 ) -> Response {
     let mut handle = Some(handle);
@@ -214,13 +230,13 @@ async fn serve_grpc_stream<Q: EtcdMessage, A: EtcdMessage>(
         ))))
     });
 
-    let mut server = Grpc::new(Protobuf(decoder, PhantomData))
+    let mut server = Grpc::new(codec)
         .accept_compressed(CompressionEncoding::Gzip)
         .max_decoding_message_size(STREAM_REQUEST_BYTES_MAX);
     server.streaming(service, request).await.map(Body::new)
 }
 
-struct Protobuf<Q, A>(MeteredDecoder<Q>, PhantomData<fn(A)>);
+struct Protobuf<Q, A>(BodyMeter, PhantomData<fn(Q) -> A>);
 
 impl<Q: EtcdMessage, A: EtcdMessage> Codec for Protobuf<Q, A> {
     type Encode = A;
@@ -233,7 +249,7 @@ impl<Q: EtcdMessage, A: EtcdMessage> Codec for Protobuf<Q, A> {
     }
 
     fn decoder(&mut self) -> Self::Decoder {
-        MeteredDecoder(self.0.0.clone(), PhantomData)
+        MeteredDecoder(self.0.clone(), PhantomData)
     }
 }
 
@@ -361,7 +377,7 @@ mod tests {
             assert!(sender.send(requests).is_ok());
             stream::empty().boxed()
         };
-        let _response = encoding.serve_stream(request.unwrap(), memory.meter(), handle).await;
+        drop(encoding.serve_stream(request.unwrap(), memory.meter(), handle).await);
         receiver.await.unwrap()
     }
 

@@ -52,7 +52,8 @@ use self::{
 };
 use crate::server::{
     auth::{Authenticator, ConnectionAuth},
-    request_body::BodyMeter,
+    request_body::{BodyMemory, BodyMeter},
+    response_memory::Reservation,
     state::{GatewayState, PerUser},
     watch_limit::WatchLimit,
 };
@@ -176,6 +177,8 @@ impl EtcdCall {
         let own = CallContext {
             kv: gateway.gateway_user.kv.clone(),
             watch_limit: gateway.gateway_user.watch_limit.clone(),
+            response_budget: gateway.gateway_user.response_budget.clone(),
+            meter: gateway.gateway_user.request_body_budget.meter(),
             user_state: api.users.get(&gateway.gateway_user),
             member: Arc::clone(&api.member),
             needs_leader,
@@ -204,10 +207,8 @@ impl EtcdCall {
                 Box::pin(encoding.serve_unary(request, anonymous_meter(), log_in)).await
             }
             name => match authenticate_caller(own, gateway, api, peer, request.headers()).await {
-                Ok((ctx, meter)) => {
-                    AuthenticatedCall { ctx, encoding, request, meter }
-                        .dispatch(name, auth.is_required())
-                        .await
+                Ok(ctx) => {
+                    AuthenticatedCall { ctx, encoding, request }.dispatch(name, auth.is_required()).await
                 }
                 Err(status) => encoding.error_response(status),
             },
@@ -215,7 +216,7 @@ impl EtcdCall {
     }
 }
 
-/// Authenticates a request by its token or certificate, and returns the caller's context and the meter for its body.
+/// Authenticates a request by its token or certificate, and returns the caller's context.
 /// `own` is the context with the gateway's own permissions.
 async fn authenticate_caller(
     own: CallContext,
@@ -223,10 +224,10 @@ async fn authenticate_caller(
     api: &EtcdApi,
     peer: &ConnectionAuth,
     headers: &HeaderMap,
-) -> Result<(CallContext, BodyMeter)> {
+) -> Result<CallContext> {
     let auth = &gateway.auth;
     if !auth.is_required() {
-        return Ok((own, gateway.gateway_user.request_body_budget.meter()));
+        return Ok(own);
     }
 
     let token = headers.get("token").or_else(|| headers.get(header::AUTHORIZATION));
@@ -240,13 +241,14 @@ async fn authenticate_caller(
     };
     peer.admit(&caller)?;
     let user = Box::pin(gateway.resolve_user(Some(caller))).await.map_err(|_| no_leader())?;
-    let ctx = CallContext {
+    Ok(CallContext {
         kv: user.kv.clone(),
         watch_limit: user.watch_limit.clone(),
         user_state: api.users.get(&user),
+        response_budget: user.response_budget.clone(),
+        meter: user.request_body_budget.meter(),
         ..own
-    };
-    Ok((ctx, user.request_body_budget.meter()))
+    })
 }
 
 /// Implements `Auth/Authenticate`. A user is an entry in the gateway's bearer token file, and its password is its
@@ -279,6 +281,9 @@ struct EtcdUserState {
 struct CallContext {
     kv: Kv,
     watch_limit: WatchLimit,
+    response_budget: BodyMemory,
+    /// Holds the memory of this call.
+    meter: BodyMeter,
     user_state: Arc<EtcdUserState>,
     member: Arc<GatewayMember>,
     /// Whether the call should fail fast when the cluster has no leader (etcd's `hasleader` metadata).
@@ -315,6 +320,24 @@ impl CallContext {
         Ok(self.response_header(self.kv.revision().await.or_status()?.0))
     }
 
+    /// Delays each response of a stream until the user has memory for it. A response below 1 KiB never waits.
+    fn with_backpressure<A: EtcdMessage>(&self, responses: EtcdMessageStream<A>) -> EtcdMessageStream<A> {
+        let ctx = self.clone();
+        let reserve = move |response: A| {
+            let bytes = response.encoded_len();
+            let memory =
+                (bytes >= 1 << 10).then(|| (Reservation::new(&ctx.response_budget), ctx.meter.clone()));
+            async move {
+                if let Some((mut memory, meter)) = memory {
+                    memory.grow(bytes).await;
+                    meter.add_reservation(memory);
+                }
+                Ok(response)
+            }
+        };
+        responses.and_then(reserve).boxed()
+    }
+
     /// Completes once the cluster has had no leader for `LEADERLESS_TIMEOUT`. Never completes unless the call requires
     /// a leader.
     fn wait_until_leaderless(&self) -> impl Future<Output = Status> + use<> {
@@ -337,13 +360,12 @@ struct AuthenticatedCall {
     ctx: CallContext,
     encoding: WireEncoding,
     request: Request,
-    meter: BodyMeter,
 }
 
 impl AuthenticatedCall {
     async fn dispatch(self, name: &str, is_auth_enabled: bool) -> Response {
         let hint = match name {
-            "KV/Range" => return self.serve_unary(range::range).await,
+            "KV/Range" => return self.serve_unary(range::serve_range).await,
             "KV/RangeStream" => return self.serve_server_stream(range::range_stream).await,
             "KV/Put" => return self.serve_unary_write(txn::put).await,
             "KV/DeleteRange" => return self.serve_unary_write(txn::delete).await,
@@ -361,7 +383,12 @@ impl AuthenticatedCall {
             "Election/Proclaim" => return self.serve_unary_write(lock_and_election::proclaim).await,
             "Election/Resign" => return self.serve_unary_write(lock_and_election::resign).await,
             "Election/Leader" => return self.serve_unary(lock_and_election::leader).await,
-            "Election/Observe" => return self.serve_server_stream(lock_and_election::observe).await,
+            "Election/Observe" => {
+                let observe = |ctx: CallContext, request| {
+                    ctx.with_backpressure(lock_and_election::observe(ctx.clone(), request))
+                };
+                return self.serve_server_stream(observe).await;
+            }
             "Cluster/MemberList" => return self.serve_unary(cluster::list_members).await,
             "Maintenance/Status" => return self.serve_unary(cluster::status).await,
             "Maintenance/Alarm" => return self.serve_unary(cluster::alarms).await,
@@ -397,7 +424,8 @@ impl AuthenticatedCall {
         self,
         handle: impl FnOnce(CallContext, Q) -> F + Send + 'static,
     ) -> impl Future<Output = Response> {
-        let Self { ctx, encoding, request, meter } = self;
+        let Self { ctx, encoding, request } = self;
+        let meter = ctx.meter.clone();
         Box::pin(encoding.serve_unary(request, meter, |message| async {
             let leaderless = ctx.wait_until_leaderless();
             tokio::select! {
@@ -415,7 +443,8 @@ impl AuthenticatedCall {
         self,
         handle: impl FnOnce(CallContext, Q) -> F + Send + 'static,
     ) -> impl Future<Output = Response> {
-        let Self { ctx, encoding, request, meter } = self;
+        let Self { ctx, encoding, request } = self;
+        let meter = ctx.meter.clone();
         Box::pin(encoding.serve_unary(request, meter, |message| async {
             if ctx.needs_leader && ctx.client().health().borrow().leader.is_none() {
                 tokio::select! {
@@ -437,7 +466,8 @@ impl AuthenticatedCall {
         self,
         handle: impl FnOnce(CallContext, EtcdMessageStream<Q>) -> EtcdMessageStream<A> + Send + 'static,
     ) -> impl Future<Output = Response> {
-        let Self { ctx, encoding, request, meter } = self;
+        let Self { ctx, encoding, request } = self;
+        let meter = ctx.meter.clone();
         Box::pin(encoding.serve_stream(request, meter, |requests| {
             // `None` marks the end of the stream.
             let leaderless = stream::once(ctx.wait_until_leaderless())

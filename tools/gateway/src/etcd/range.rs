@@ -8,8 +8,8 @@ use std::cmp::Ordering;
 use bytes::Bytes;
 use futures_util::{StreamExt as _, stream};
 use sequor_client::{
-    CasBackoff, KeyRange, Kv, RangeQuery,
-    protocol::{self, ReadConsistency, Rejection, RetainRequest, Revision},
+    CasBackoff, KeyRange, Kv, KvError, RangeQuery,
+    protocol::{self, RangeResult, ReadConsistency, Rejection, RetainRequest, Revision},
 };
 use tonic::Status;
 use xxhash_rust::xxh3::Xxh3;
@@ -24,6 +24,7 @@ use super::{
     },
     range_counts::count_matching_keys,
 };
+use crate::server::response_memory::Reservation;
 
 /// etcd's `sort_order` value `NONE`. The next two constants are its other values.
 const UNSORTED: i32 = 0;
@@ -163,14 +164,60 @@ impl RangePlan<'_> {
     }
 }
 
+/// Estimates the size of keys in a response, with base64 values and their metadata.
+fn estimate_response_bytes(read: &RangeResult) -> usize {
+    let bytes = |item: &protocol::KeyValue| item.key.len() + item.value.as_ref().map_or(0, Bytes::len);
+    read.page.items.iter().map(|item| bytes(item) / 3 * 4 + 128).sum()
+}
+
+/// Like [`Kv::all`], but counts each page against `memory`. Starts again if it has to wait.
+async fn read_all(
+    kv: &Kv,
+    query: &RangeQuery,
+    memory: &mut Reservation,
+) -> std::result::Result<RangeResult, KvError> {
+    'restart: loop {
+        let mut all = kv.range(query.clone()).await?;
+        let mut next = query.next_page(&all);
+        let mut bytes = estimate_response_bytes(&all);
+        loop {
+            let Some(admitted) = memory.admit(all, bytes).await else { continue 'restart };
+            all = admitted;
+            let Some(query) = next else { return Ok(all) };
+            let page = kv.range(query.clone()).await?;
+            next = query.next_page(&page);
+            bytes += estimate_response_bytes(&page);
+            all.page.items.extend(page.page.items);
+            all.page.rest = page.page.rest;
+        }
+    }
+}
+
+/// Implements `KV/Range`.
+pub(super) async fn serve_range(ctx: CallContext, request: RangeRequest) -> Result<RangeResponse> {
+    let mut memory = Reservation::new(&ctx.response_budget);
+    let response = read_range(&ctx, request, &mut memory).await?;
+    ctx.meter.add_reservation(memory);
+    Ok(response)
+}
+
+/// Reads a range as a step of another call. It keeps no reservation, because the next step may wait for one.
 pub(super) async fn range(ctx: CallContext, request: RangeRequest) -> Result<RangeResponse> {
-    let kv = RangePlan(&request).kv_with_read_consistency(&ctx);
+    read_range(&ctx, request, &mut Reservation::new(&ctx.response_budget)).await
+}
+
+async fn read_range(
+    ctx: &CallContext,
+    request: RangeRequest,
+    memory: &mut Reservation,
+) -> Result<RangeResponse> {
+    let kv = RangePlan(&request).kv_with_read_consistency(ctx);
     let query = RangePlan(&request).to_broker_query()?;
     let known_count = ctx.user_state.range_count_cache.cached_count(&kv, &query).await;
     let query = RangeQuery { count: query.count && known_count.is_none(), ..query };
     let mut backoff = CasBackoff::new(ctx.client());
     let read = loop {
-        match kv.all(query.clone()).await {
+        match read_all(&kv, &query, memory).await {
             // The revision being read was compacted between two pages.
             Err(error)
                 if query.at.is_none() && matches!(error.rejection(), Some(Rejection::Compacted { .. })) =>
@@ -224,7 +271,14 @@ pub(super) fn range_stream(
             let Some((query, sent, first)) = state else { return Ok(None) };
             let kv = RangePlan(&request).kv_with_read_consistency(&ctx);
             let query = query?;
-            let mut page = kv.range(query.clone()).await.or_status()?;
+            let mut memory = Reservation::new(&ctx.response_budget);
+            let mut page = loop {
+                let page = kv.range(query.clone()).await.or_status()?;
+                let bytes = estimate_response_bytes(&page);
+                if let Some(page) = memory.admit(page, bytes).await {
+                    break page;
+                }
+            };
             let (revision, counted) = first.unwrap_or((page.revision, page.page.count));
             let following = query.next_page(&page);
             let sent = sent + page.page.items.len();
@@ -241,6 +295,7 @@ pub(super) fn range_stream(
                     ..RangePlan(&request).build_response(page.page.items, count)
                 }
             };
+            ctx.meter.add_reservation(memory);
             let state = following.map(|query| (Ok(query), sent, Some((revision, counted))));
             Ok(Some((RangeStreamResponse { range_response: Some(chunk) }, state)))
         }

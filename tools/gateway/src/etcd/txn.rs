@@ -28,15 +28,16 @@ use crate::server::error_response::format_error_chain;
 /// request could read a large value thousands of times.
 const RESPONSE_BYTES_MAX: usize = 256 << 20;
 
-/// Fails if the response so far has more than [`RESPONSE_BYTES_MAX`] bytes. `written` is the revision of the
-/// transaction, if it has changed something.
-fn check_response_size(bytes: usize, written: Option<Revision>) -> Result<()> {
-    if bytes <= RESPONSE_BYTES_MAX {
+/// Fails if the response so far has more than [`RESPONSE_BYTES_MAX`] bytes, or more than the user's free memory.
+/// `written` is the revision of the transaction, if it has changed something.
+fn check_response_size(ctx: &CallContext, bytes: usize, written: Option<Revision>) -> Result<()> {
+    let text = if bytes > RESPONSE_BYTES_MAX {
+        format!("its response exceeds the limit of {RESPONSE_BYTES_MAX} bytes. Read less per transaction")
+    } else if let Err(full) = ctx.meter.hold_at_least(bytes) {
+        full.to_string()
+    } else {
         return Ok(());
-    }
-
-    let text =
-        format!("its response exceeds the limit of {RESPONSE_BYTES_MAX} bytes. Read less per transaction");
+    };
     Err(match written {
         Some(at) => incomplete_response_error(at, &text),
         None => {
@@ -275,7 +276,7 @@ async fn transact_optimistically(
             }
             match op {
                 EtcdOp::Range(request, RangeQuery { at: Some(_), .. }) => {
-                    check_response_size(bytes, None)?;
+                    check_response_size(ctx, bytes, None)?;
                     let read = range::range(ctx.clone(), request.clone()).await?;
                     bytes += read.encoded_len();
                     *op = EtcdOp::Read(read);
@@ -324,7 +325,7 @@ async fn build_response(
         if at > 0 {
             written.add(&ops[at - 1]);
         }
-        check_response_size(bytes, (after > before).then_some(after))?;
+        check_response_size(ctx, bytes, (after > before).then_some(after))?;
         let result = if matches!(op, EtcdOp::Read(_)) { None } else { results.next() };
         revision = if result.as_ref().is_some_and(is_write) { after } else { revision };
 

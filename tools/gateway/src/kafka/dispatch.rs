@@ -14,6 +14,7 @@ use super::{
     list_offsets, produce, topics, transactions,
     wire::request::{ProtocolError, Request, RequestHeader, api_versions},
 };
+use crate::server::response_memory::Reservation;
 
 /// Handles a request of an authenticated client, and returns the encoded response.
 pub(super) async fn handle_request(
@@ -68,7 +69,11 @@ pub(super) async fn handle_request(
         }
 
         Request::Produce(it) => produce::submit_produce_request(connection, header, it).await.await,
-        Request::Fetch(it) => header.encode_response(&fetch::fetch(connection, it, version).await),
+        Request::Fetch(it) => {
+            let mut memory = Reservation::new(&connection.user.response_budget);
+            let response = fetch::fetch(connection, it, version, &mut memory).await;
+            Ok(memory.attach(header.encode_response(&response)?))
+        }
         Request::ListOffsets(it) => {
             header.encode_response(&list_offsets::list_offsets(connection, it, version).await)
         }

@@ -46,7 +46,7 @@ use groups::coordinator::Coordinator;
 use sequor_client::{Client, Config, ConnectError};
 use user::Users;
 
-use crate::server::{Connection, Protocol, auth::Authenticator};
+use crate::server::{Connection, Protocol, auth::Authenticator, request_body::BodyMemory};
 
 /// Timeout of a request to the brokers. Some clients give up after 10 s, and reconnecting costs others up to 30 s.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(8);
@@ -70,12 +70,13 @@ impl KafkaServer {
         address: AdvertisedAddress,
         timeline_hash: u64,
         watches_max: u16,
+        response_budget: BodyMemory,
     ) -> Result<Arc<Self>, ConnectError> {
         let request_timeout = config.request_timeout.min(REQUEST_TIMEOUT);
         let client = Client::connect(&config.clone().with_request_timeout(request_timeout)).await?;
         let gateways = Arc::new(Gateways::register(&client, address).await);
         let coordinator = Coordinator::new(client.kv(), Arc::clone(&gateways));
-        let users = Users::new(client.clone(), watches_max);
+        let users = Users::new(client.clone(), watches_max, response_budget);
         let server = Arc::new(Self { auth, users, gateways, coordinator, timeline_hash });
         let shared = Arc::clone(&server);
         tokio::spawn(async move {

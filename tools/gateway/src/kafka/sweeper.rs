@@ -64,6 +64,10 @@ impl StoredValue for LogMarks {
 }
 
 impl LogMarks {
+    fn starting_at(now: LogMark) -> Self {
+        Self { daily: now, recent: vec![now] }
+    }
+
     /// Returns the newest mark before the retry window, with its position.
     fn before_retry_window(&self, now_ms: i64) -> Option<(usize, LogMark)> {
         self.recent.iter().copied().enumerate().rfind(|(_, mark)| now_ms - mark.at_ms >= RETRY_WINDOW_MS)
@@ -86,8 +90,7 @@ impl LogMarks {
 
     #[cfg(test)]
     pub(super) fn sample() -> Self {
-        let daily = LogMark { at_ms: 1000, log_end: Offset(300) };
-        Self { daily, recent: vec![daily] }
+        Self::starting_at(LogMark { at_ms: 1000, log_end: Offset(300) })
     }
 }
 
@@ -150,10 +153,9 @@ async fn wait_until_near_limit(client: &Client) {
 async fn sweep(client: &Client, now: LogMark) -> Result<bool, KvError> {
     let kv = client.kv();
     let key = PRODUCER_SWEEP.key("last");
-    let stored = kv.get(key.clone()).await?;
-    let Some(stored) = stored else {
+    let Some(stored) = kv.get(key.clone()).await? else {
         if has_kafka_objects(client).await? {
-            kv.create(key, LogMarks { daily: now, recent: vec![now] }.encode()).await?;
+            kv.create(key, LogMarks::starting_at(now).encode()).await?;
         }
         return Ok(fetch_excess_name_count(client).await? == 0);
     };
@@ -163,7 +165,7 @@ async fn sweep(client: &Client, now: LogMark) -> Result<bool, KvError> {
         // New marks only delay the deletions.
         Err(error) => {
             tracing::warn!("replacing the marks of the sweeps: {error}");
-            kv.update(key, LogMarks { daily: now, recent: vec![now] }.encode(), stored.modified).await?;
+            kv.update(key, LogMarks::starting_at(now).encode(), stored.modified).await?;
             return Ok(false);
         }
     };

@@ -14,8 +14,11 @@ use tokio::sync::Semaphore;
 
 use super::error::{KafkaError, Result};
 use crate::server::{
-    anonymous_sessions::SessionPool, error_response::format_error_chain, per_principal_clients::PerPrincipal,
-    request_body::BODIES_KIB_PER_USER, watch_limit::WatchLimit,
+    anonymous_sessions::SessionPool,
+    error_response::format_error_chain,
+    per_principal_clients::PerPrincipal,
+    request_body::{BODIES_KIB_PER_USER, BodyMemory},
+    watch_limit::WatchLimit,
 };
 
 /// Maximum number of large requests that are received concurrently for one user.
@@ -36,12 +39,19 @@ pub(super) struct User {
     pub(super) receive_budget: Semaphore,
     /// One permit for each large request that is being received.
     pub(super) large_request_permits: Semaphore,
+    /// The memory budget for fetch responses.
+    pub(super) response_budget: BodyMemory,
     /// Counts the tails that wait for new records.
     pub(super) watch_limit: WatchLimit,
 }
 
 impl User {
-    fn new(name: Option<Arc<str>>, client: Client, watches_max: u16) -> Arc<Self> {
+    fn new(
+        name: Option<Arc<str>>,
+        client: Client,
+        watches_max: u16,
+        response_budget: BodyMemory,
+    ) -> Arc<Self> {
         let request_memory_budget = Arc::new(Semaphore::new(BODIES_KIB_PER_USER));
         Arc::new(Self {
             name,
@@ -51,6 +61,7 @@ impl User {
             request_memory_budget,
             receive_budget: Semaphore::new(BODIES_KIB_PER_USER),
             large_request_permits: Semaphore::new(LARGE_REQUESTS_MAX),
+            response_budget,
             watch_limit: WatchLimit::new(watches_max),
         })
     }
@@ -64,10 +75,10 @@ pub(super) struct Users {
 }
 
 impl Users {
-    pub(super) fn new(client: Client, watches_max: u16) -> Self {
+    pub(super) fn new(client: Client, watches_max: u16, response_budget: BodyMemory) -> Self {
         Self {
             by_name: PerPrincipal::new(client.config().clone()),
-            gateway_user: User::new(None, client, watches_max),
+            gateway_user: User::new(None, client, watches_max, response_budget),
         }
     }
 
@@ -76,7 +87,13 @@ impl Users {
         let user = self
             .by_name
             .get_or_connect(&name, |client| {
-                User::new(Some(Arc::clone(&name)), client, self.gateway_user.watch_limit.max)
+                let own = &self.gateway_user;
+                User::new(
+                    Some(Arc::clone(&name)),
+                    client,
+                    own.watch_limit.max,
+                    own.response_budget.for_user(),
+                )
             })
             .await;
         user.map_err(|error| KafkaError::unavailable(format_error_chain(&error)))

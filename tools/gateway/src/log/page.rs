@@ -12,15 +12,20 @@ use serde_json::value::RawValue;
 pub(super) struct Page {
     pub(super) offsets: Range<u64>,
     pub(super) json: Bytes,
+    /// The size as a server-sent event, which prefixes each line.
+    pub(super) response_bytes: usize,
     /// A cursor, and the server-sent events that were last encoded with it. Readers that are up to date share them.
     pub(super) cached_sse_events: Mutex<Option<(u64, Bytes)>>,
 }
 
 impl Page {
     pub(super) fn new(offsets: Range<u64>, messages: &[String]) -> Self {
+        let json = format!("[{}]", messages.join(","));
+        let line_breaks = json.matches('\n').count() + json.matches('\r').count();
         Self {
             offsets,
-            json: format!("[{}]", messages.join(",")).into(),
+            response_bytes: json.len() + line_breaks * "data: ".len(),
+            json: json.into(),
             cached_sse_events: Mutex::default(),
         }
     }

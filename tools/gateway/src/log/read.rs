@@ -61,7 +61,7 @@ pub(super) async fn handle_get(
 
 /// Responds with the next page, or with 304 if the client has cached it.
 async fn serve_catch_up_read(mut reader: Reader, headers: &HeaderMap) -> Result<Response, HttpError> {
-    let page = reader.read_page().await?;
+    let (page, memory) = reader.read_page().await?;
     // The offset includes the generation, because after a restore the same positions may hold other records.
     let etag = format!("\"{}:{}:{}\"", page.offsets.start, reader.next_offset(), reader.is_up_to_date());
     let cached = headers.get_all(header::IF_NONE_MATCH).iter().filter_map(|tags| tags.to_str().ok());
@@ -74,7 +74,7 @@ async fn serve_catch_up_read(mut reader: Reader, headers: &HeaderMap) -> Result<
     Ok(read_response_builder(StatusCode::OK, reader.next_offset(), reader.is_up_to_date())
         .with_header("etag", etag)
         .with_header("cache-control", "private, no-cache")
-        .build(page.json.into()))
+        .build(memory.attach(page.json).into()))
 }
 
 /// Responds with the next records, or with 204 if none arrive in time.
@@ -87,7 +87,7 @@ async fn serve_long_poll(
     let status = if page.is_some() { StatusCode::OK } else { StatusCode::NO_CONTENT };
     Ok(read_response_builder(status, reader.next_offset(), reader.is_up_to_date())
         .with_header("stream-cursor", next_cursor(cursor))
-        .build(page.map_or_else(Body::empty, |page| page.json.clone().into())))
+        .build(page.map_or_else(Body::empty, |(page, memory)| memory.attach(page.json.clone()).into())))
 }
 
 fn read_response_builder(status: StatusCode, next: HttpOffset, is_up_to_date: bool) -> ResponseBuilder {

@@ -12,7 +12,7 @@ use super::{
     page::{MessageFormat, Page},
     source::{Source, offset_trimmed_error, topic_deleted, topic_not_found},
 };
-use crate::server::error_response::HttpError;
+use crate::server::{error_response::HttpError, response_memory::Reservation};
 
 /// Reads consecutive pages of the log or a topic.
 #[derive(Debug)]
@@ -64,17 +64,26 @@ impl Reader {
         self.is_up_to_date
     }
 
-    /// Reads the next page from the brokers. It is empty at the end. Fails as [`Source::read_page`] does.
-    pub(super) async fn read_page(&mut self) -> Result<Page, HttpError> {
-        let (page, reaches_end) =
-            self.source.read_page(&self.context, self.position, &mut self.last_skipped_removal).await?;
+    /// Reads the next page from the brokers, and returns it with the memory for its response. It is empty at the end.
+    /// Fails as [`Source::read_page`] does.
+    pub(super) async fn read_page(&mut self) -> Result<(Page, Reservation), HttpError> {
+        let mut memory = Reservation::new(&self.context.user.response_budget);
+        let (page, reaches_end) = loop {
+            let mut removal = self.last_skipped_removal;
+            let read = self.source.read_page(&self.context, self.position, &mut removal, &mut memory).await?;
+            let bytes = read.0.response_bytes;
+            if let Some(read) = memory.admit(read, bytes).await {
+                self.last_skipped_removal = removal;
+                break read;
+            }
+        };
         if reaches_end {
             // The reader has passed all skipped records, so it can share a feed and its offsets with the others.
             self.last_skipped_removal = RemovalId::NONE;
         }
         self.position = page.offsets.end;
         self.is_up_to_date = reaches_end;
-        Ok(page)
+        Ok((page, memory))
     }
 
     /// Subscribes to the source's feed if the reader has caught up.
@@ -90,7 +99,11 @@ impl Reader {
     }
 
     /// Waits for the next page with records. Returns `None` at the deadline. Fails if reading or subscribing fails.
-    pub(super) async fn wait_for_page(&mut self, deadline: Instant) -> Result<Option<Arc<Page>>, HttpError> {
+    pub(super) async fn wait_for_page(
+        &mut self,
+        deadline: Instant,
+    ) -> Result<Option<(Arc<Page>, Reservation)>, HttpError> {
+        let mut memory = Reservation::new(&self.context.user.response_budget);
         loop {
             self.subscribe_if_up_to_date()?;
             if let Some(feed) = &mut self.feed {
@@ -98,16 +111,19 @@ impl Reader {
                     return Ok(None);
                 };
                 if let Some((page, is_newest)) = buffered {
+                    let bytes = page.response_bytes;
+                    let Some(page) = memory.admit(page, bytes).await else { continue };
                     self.position = page.offsets.end;
                     self.is_up_to_date = is_newest;
-                    return Ok(Some(page));
+                    return Ok(Some((page, memory)));
                 }
                 self.feed = None;
             }
 
-            let page = self.read_page().await?;
+            memory.shrink(0);
+            let (page, page_memory) = self.read_page().await?;
             if !page.offsets.is_empty() {
-                return Ok(Some(Arc::new(page)));
+                return Ok(Some((Arc::new(page), page_memory)));
             }
             if Instant::now() >= deadline {
                 return Ok(None);

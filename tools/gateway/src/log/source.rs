@@ -13,7 +13,10 @@ use super::{
     offset::{HttpOffset, offset_generation},
     page::{MessageFormat, Page},
 };
-use crate::server::error_response::{HttpError, format_error_chain};
+use crate::server::{
+    error_response::{HttpError, format_error_chain},
+    response_memory::Reservation,
+};
 
 /// The amount of data after which a page ends, in bytes.
 const PAGE_BYTES: usize = 1 << 20;
@@ -63,7 +66,8 @@ impl Source {
     }
 
     /// Reads the page at `position`, and returns whether it reaches the end. Position 0 stands for the first record
-    /// that is not trimmed. A read from there sets `last_skipped_removal`, which later pages need.
+    /// that is not trimmed. A read from there sets `last_skipped_removal`, which later pages need. Waits for `memory`
+    /// only if there are records.
     ///
     /// # Errors
     /// 410 if the records were trimmed or their topic was deleted, 424 if an ACL rule is missing, and 503 if the
@@ -73,6 +77,7 @@ impl Source {
         context: &RequestContext,
         position: u64,
         last_skipped_removal: &mut RemovalId,
+        memory: &mut Reservation,
     ) -> Result<(Page, bool), HttpError> {
         let current =
             Self::look_up_with_bounds(context, self.format).await?.filter(|(source, _)| source == self);
@@ -89,6 +94,7 @@ impl Source {
             return Ok((Page::empty(first), true));
         }
 
+        memory.grow(PAGE_BYTES).await;
         let _permit = context.user_state.page_read_permits.acquire().await;
         let filter = self.filter().skipping_removals_up_to(*last_skipped_removal);
         let mut tail = match position {

@@ -25,14 +25,14 @@ pub(super) async fn serve_event_stream(
     mut reader: Reader,
     cursor: Option<u64>,
 ) -> Result<Response, HttpError> {
-    let page = reader.read_page().await?;
+    let (page, memory) = reader.read_page().await?;
     reader.subscribe_if_up_to_date()?;
-    let first = encode_events(&reader, &page, next_cursor(cursor));
+    let first = memory.attach(encode_events(&reader, &page, next_cursor(cursor)));
 
     let deadline = Instant::now() + LIFETIME;
     let others = stream::unfold(reader, move |mut reader| async move {
-        let page = reader.wait_for_page(deadline).await.ok()??;
-        Some((encode_events_cached(&reader, &page, next_cursor(cursor)), reader))
+        let (page, memory) = reader.wait_for_page(deadline).await.ok()??;
+        Some((memory.attach(encode_events_cached(&reader, &page, next_cursor(cursor))), reader))
     });
 
     Ok(ResponseBuilder::new(StatusCode::OK)

@@ -34,6 +34,8 @@ const HEADER_BYTES_MAX: usize = 64 << 10;
 /// waiters and watches could block an unlock request.
 const STREAMS_MAX: u32 = 20_000;
 const _: () = assert!(STREAMS_MAX > WATCHES_MAX as u32);
+/// An HTTP/2 stream takes no further message while this many bytes are unsent. No budget counts small messages.
+const SEND_BUFFER_BYTES: usize = 16 << 10;
 
 /// Serves a connection until it ends. Shuts it down gracefully when the gateway stops, or when its client has not
 /// authenticated in time: HTTP/2 clients receive GOAWAY, and requests in flight complete.
@@ -82,6 +84,7 @@ fn http_server_builder() -> auto::Builder<TokioExecutor> {
         .keep_alive_interval(PING_INTERVAL)
         .max_header_list_size(max_header)
         .max_concurrent_streams(STREAMS_MAX)
+        .max_send_buf_size(SEND_BUFFER_BYTES)
         // By default, h2 0.4.21 closes the connection if the client cancels over 20 requests that are not accepted yet.
         .max_pending_accept_reset_streams(STREAMS_MAX as usize);
     server

@@ -11,6 +11,7 @@ pub(crate) mod per_principal_clients;
 pub(crate) mod registry;
 pub(crate) mod request_body;
 pub(crate) mod response;
+pub(crate) mod response_memory;
 pub(crate) mod shared_limit;
 pub(crate) mod state;
 pub(crate) mod tls;

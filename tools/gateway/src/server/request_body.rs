@@ -13,15 +13,18 @@ use bytes::Bytes;
 use http_body_util::BodyExt as _;
 use thiserror::Error;
 use tokio::{
-    sync::{AcquireError, OwnedSemaphorePermit, Semaphore},
+    sync::{OwnedSemaphorePermit, Semaphore},
     time::timeout,
 };
 
-use super::error_response::HttpError;
+use super::{
+    error_response::HttpError,
+    response_memory::{Reservation, with_guard},
+};
 
 /// Maximum size of a request body in bytes. A body becomes one batch, which also needs room for keys and framing.
 const BODY_BYTES_MAX: usize = 768 << 10;
-/// Maximum total size in bytes of the request bodies in memory.
+/// Maximum total size in bytes of the request bodies in memory, and again of the unread responses.
 const BODIES_BYTES_MAX: usize = 512 << 20;
 const BODIES_KIB_MAX: usize = BODIES_BYTES_MAX >> 10;
 /// One user's share of `BODIES_KIB_MAX`, in KiB. The per-user limit keeps a slow sender, which may not even have write
@@ -35,11 +38,12 @@ const DISCARD_BYTES_MAX: usize = 64 << 20;
 /// Timeout for acquiring memory for a request body.
 const BODY_MEMORY_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// The memory budgets that a user's request bodies count against. One permit is 1 KiB.
+/// The memory budgets that a user's request bodies, or its responses, count against. One permit is 1 KiB.
 #[derive(Clone, Debug)]
 pub(crate) struct BodyMemory {
     user_budget: Arc<Semaphore>,
     gateway_budget: Arc<Semaphore>,
+    pub(super) user_kib_max: usize,
 }
 
 /// No memory is free for a request body.
@@ -65,17 +69,15 @@ struct MeteredBytes {
     count: usize,
     held_kib: usize,
     permits: Vec<OwnedSemaphorePermit>,
+    /// The memory for the responses that are not encoded yet.
+    reservations: Vec<Reservation>,
 }
 
 impl MeteredBytes {
     fn hold_at_least(&mut self, bytes: usize) -> Result<(), BodyMemoryExhausted> {
         let kib = (bytes >> 10).saturating_sub(self.held_kib);
         if kib > 0 {
-            let acquire = |budget: &Arc<Semaphore>| {
-                Arc::clone(budget).try_acquire_many_owned(kib as u32).or(Err(BodyMemoryExhausted))
-            };
-            self.permits
-                .extend([acquire(&self.budgets.user_budget)?, acquire(&self.budgets.gateway_budget)?]);
+            self.permits.extend(self.budgets.try_acquire_kib(kib)?);
             self.held_kib += kib;
         }
         Ok(())
@@ -95,7 +97,7 @@ impl BodyMeter {
         metered.hold_at_least(count)
     }
 
-    /// Holds memory for a message of this many bytes after decompression.
+    /// Holds memory for a request of this many bytes after decompression, or for a response that cannot wait.
     pub(crate) fn hold_at_least(&self, bytes: usize) -> Result<(), BodyMemoryExhausted> {
         self.lock().hold_at_least(bytes)
     }
@@ -103,6 +105,26 @@ impl BodyMeter {
     /// Starts counting the next message, which reuses the memory that the meter holds.
     pub(crate) fn end_message(&self) {
         self.lock().count = 0;
+    }
+
+    /// Keeps the memory for a response until the response is encoded.
+    pub(crate) fn add_reservation(&self, reservation: Reservation) {
+        self.lock().reservations.push(reservation);
+    }
+
+    /// Moves the reservations to the encoded responses of a stream.
+    pub(crate) fn attach_reservations(&self, encoded: Bytes) -> Bytes {
+        let reservations = std::mem::take(&mut self.lock().reservations);
+        if reservations.is_empty() { encoded } else { with_guard(encoded, reservations) }
+    }
+
+    /// Holds memory for a call's only response until it is dropped. Without a reservation, it counts like a request.
+    pub(crate) fn attach(self, encoded: Bytes) -> Result<Bytes, BodyMemoryExhausted> {
+        if let Some(reservation) = self.lock().reservations.pop() {
+            return Ok(reservation.attach(encoded));
+        }
+        self.hold_at_least(encoded.len())?;
+        Ok(if encoded.len() < 1 << 10 { encoded } else { with_guard(encoded, self) })
     }
 }
 
@@ -112,19 +134,44 @@ impl BodyMemory {
         Self {
             user_budget: Arc::new(Semaphore::new(BODIES_KIB_MAX)),
             gateway_budget: Arc::new(Semaphore::new(BODIES_KIB_MAX)),
+            user_kib_max: BODIES_KIB_MAX,
         }
     }
 
     /// Creates a share of the gateway's budget for another user.
-    pub(super) fn for_user(&self) -> Self {
+    pub(crate) fn for_user(&self) -> Self {
         Self {
             user_budget: Arc::new(Semaphore::new(BODIES_KIB_PER_USER)),
             gateway_budget: Arc::clone(&self.gateway_budget),
+            user_kib_max: BODIES_KIB_PER_USER,
         }
     }
 
+    pub(super) fn try_acquire_kib(
+        &self,
+        kib: usize,
+    ) -> Result<[OwnedSemaphorePermit; 2], BodyMemoryExhausted> {
+        let acquire = |budget: &Arc<Semaphore>| {
+            Arc::clone(budget).try_acquire_many_owned(kib as u32).or(Err(BodyMemoryExhausted))
+        };
+        Ok([acquire(&self.user_budget)?, acquire(&self.gateway_budget)?])
+    }
+
+    /// Waits for the user's budget first, so that a user beyond its share does not queue ahead of the others.
+    pub(super) async fn acquire_kib(&self, kib: usize) -> [OwnedSemaphorePermit; 2] {
+        let own = Arc::clone(&self.user_budget).acquire_many_owned(kib as u32).await;
+        let shared = Arc::clone(&self.gateway_budget).acquire_many_owned(kib as u32).await;
+        [own, shared].map(|permit| permit.expect("the semaphore is never closed"))
+    }
+
     pub(crate) fn meter(&self) -> BodyMeter {
-        let metered = MeteredBytes { budgets: self.clone(), count: 0, held_kib: 0, permits: Vec::new() };
+        let metered = MeteredBytes {
+            budgets: self.clone(),
+            count: 0,
+            held_kib: 0,
+            permits: Vec::new(),
+            reservations: Vec::new(),
+        };
         BodyMeter(Arc::new(Mutex::new(metered)))
     }
 
@@ -156,13 +203,8 @@ impl BodyMemory {
         let length =
             headers.get(header::CONTENT_LENGTH).and_then(|length| length.to_str().ok()?.parse().ok());
         let kib = length.unwrap_or(BODY_BYTES_MAX).min(BODY_BYTES_MAX) / 1024 + 1;
-        let kib = u32::try_from(kib).expect("a body is bounded");
-        let acquire = async {
-            let own = Arc::clone(&self.user_budget).acquire_many_owned(kib).await?;
-            Ok::<_, AcquireError>([own, Arc::clone(&self.gateway_budget).acquire_many_owned(kib).await?])
-        };
-        let permits = timeout(BODY_MEMORY_TIMEOUT, acquire).await.ok().and_then(Result::ok);
-        permits.ok_or_else(|| HttpError::unavailable(BodyMemoryExhausted.to_string()))
+        let permits = timeout(BODY_MEMORY_TIMEOUT, self.acquire_kib(kib)).await;
+        permits.map_err(|_| HttpError::unavailable(BodyMemoryExhausted.to_string()))
     }
 }
 

@@ -29,15 +29,17 @@ pub(crate) struct GatewayState {
 }
 
 impl GatewayState {
-    pub(crate) fn new(auth: Authenticator, client: Client, watches_max: u16) -> Self {
+    pub(crate) fn new(
+        auth: Authenticator,
+        tls: Option<ReloadingAcceptor>,
+        client: Client,
+        watches_max: u16,
+        response_budget: BodyMemory,
+    ) -> Self {
         let users = PerPrincipal::new(client.config().clone());
-        let gateway_user = User::new(None, client, watches_max, BodyMemory::for_gateway());
+        let gateway_user = User::new(None, client, watches_max, BodyMemory::for_gateway(), response_budget);
         let anonymous_body_budget = gateway_user.request_body_budget.for_user();
-        Self { auth, gateway_user, anonymous_body_budget, tls: None, users }
-    }
-
-    pub(crate) fn with_tls(self, tls: Option<ReloadingAcceptor>) -> Self {
-        Self { tls, ..self }
+        Self { auth, gateway_user, anonymous_body_budget, tls, users }
     }
 
     /// Returns the user that a request runs as. A principal's first request connects to the brokers.
@@ -57,6 +59,7 @@ impl GatewayState {
                 client,
                 own.watch_limit.max,
                 own.request_body_budget.for_user(),
+                own.response_budget.for_user(),
             )
         };
         self.users.get_or_connect(&name, build).await.map_err(|error| {
@@ -75,6 +78,7 @@ pub(crate) struct User {
     pub(crate) kv: Kv,
     pub(crate) watch_limit: WatchLimit,
     pub(crate) request_body_budget: BodyMemory,
+    pub(crate) response_budget: BodyMemory,
 }
 
 impl User {
@@ -83,6 +87,7 @@ impl User {
         client: Client,
         watches_max: u16,
         request_body_budget: BodyMemory,
+        response_budget: BodyMemory,
     ) -> Arc<Self> {
         Arc::new(Self {
             name,
@@ -90,6 +95,7 @@ impl User {
             client,
             watch_limit: WatchLimit::new(watches_max),
             request_body_budget,
+            response_budget,
         })
     }
 }

@@ -26,7 +26,7 @@ mod static_files;
 use std::{convert::Infallible, path::PathBuf, sync::Arc};
 
 use axum::{
-    body::Body,
+    body::{Body, to_bytes},
     extract::Request,
     http::{Method, StatusCode},
     response::Response,
@@ -35,7 +35,10 @@ use bytes::Bytes;
 use futures_util::{Stream, StreamExt as _, stream};
 use percent_encoding::percent_decode_str;
 use sequor_cli_common::exit_codes::{CliError, CliExitCode};
-use sequor_client::protocol::limits::{KEY_BYTES_MAX, NAME_BYTES_MAX};
+use sequor_client::{
+    Client,
+    protocol::limits::{KEY_BYTES_MAX, NAME_BYTES_MAX},
+};
 use tokio::{
     sync::{Notify, watch},
     time::timeout,
@@ -52,7 +55,10 @@ use self::{
     live_view::{READ_TIMEOUT, publish_view},
     shared_feeds::SharedFeeds,
 };
-use crate::server::{error_response::HttpError, response::ResponseBuilder, state::User};
+use crate::server::{
+    error_response::HttpError, request_body::BodyMemory, response::ResponseBuilder,
+    response_memory::Reservation, state::User,
+};
 
 /// URL path of the web UI's live update stream.
 pub(crate) const LIVE_PATH: &str = "/page/live";
@@ -62,6 +68,8 @@ pub(crate) const VALUE_PATH: &str = "/page/value";
 pub(crate) const CONSOLE_PATH: &str = "/page/console";
 /// URL path to which the web UI posts button presses.
 pub(crate) const BUTTON_PATH: &str = "/page/press";
+/// The memory in bytes that a read holds until the size of its response is known.
+const READ_BYTES: usize = 1 << 20;
 
 /// Returns whether the path belongs to the web UI.
 pub(crate) fn is_web_ui_path(path: &str) -> bool {
@@ -108,7 +116,7 @@ impl WebUi {
         let producers = query_parameter(query, "producer", NAME_BYTES_MAX - 1)?;
         let key = query_parameter(query, "key", 2 * KEY_BYTES_MAX)?;
         let keys = key_browser::KeyFilter::new(query_parameter(query, "prefix", KEY_BYTES_MAX)?, &key)?;
-        let User { name, client, .. } = user;
+        let User { name, client, response_budget, .. } = user;
         let feed_key = (name.clone(), producers.clone());
         let records = self
             .record_feeds
@@ -123,8 +131,11 @@ impl WebUi {
             cluster_status_feed::publish_overviews(client.clone(), dev, pressed, sender)
         })?;
         let lines = stream::select(
-            feed_line_stream(overviews),
-            stream::select(feed_line_stream(records), feed_line_stream(keys)),
+            feed_line_stream(overviews, response_budget.clone()),
+            stream::select(
+                feed_line_stream(records, response_budget.clone()),
+                feed_line_stream(keys, response_budget.clone()),
+            ),
         )
         .map(Ok::<_, Infallible>);
         let response =
@@ -133,6 +144,26 @@ impl WebUi {
             .with_header("cache-control", "no-store")
             .with_header("x-accel-buffering", "no")
             .build(Body::from_stream(lines)))
+    }
+}
+
+/// Serves a request without side effects, and repeats it if its response has to wait for memory.
+pub(crate) async fn serve_read<'a, F: Future<Output = Result<Response, HttpError>>>(
+    user: &'a User,
+    request: Request,
+    serve: impl Fn(&'a Client, Request) -> F,
+) -> Result<Response, HttpError> {
+    let (request, _) = request.into_parts();
+    let mut memory = Reservation::new(&user.response_budget);
+    memory.grow(READ_BYTES).await;
+    loop {
+        let response = serve(&user.client, Request::from_parts(request.clone(), Body::empty())).await?;
+        let (parts, body) = response.into_parts();
+        let body = to_bytes(body, usize::MAX).await.expect("the body is in memory");
+        let bytes = body.len();
+        if let Some(body) = memory.admit(body, bytes).await {
+            return Ok(Response::from_parts(parts, memory.attach(body).into()));
+        }
     }
 }
 
@@ -157,13 +188,19 @@ fn query_parameter(query: &str, name: &str, bytes_max: usize) -> Result<String, 
 }
 
 /// Yields the feed's latest line, if any, and then each update.
-fn feed_line_stream(mut receiver: watch::Receiver<Bytes>) -> impl Stream<Item = Bytes> {
+fn feed_line_stream(mut receiver: watch::Receiver<Bytes>, budget: BodyMemory) -> impl Stream<Item = Bytes> {
     if !receiver.borrow().is_empty() {
         receiver.mark_changed();
     }
-    stream::unfold(receiver, |mut receiver| async move {
+    stream::unfold((receiver, budget), |(mut receiver, budget)| async move {
         receiver.changed().await.ok()?;
-        let line = receiver.borrow_and_update().clone();
-        Some((line, receiver))
+        let mut memory = Reservation::new(&budget);
+        loop {
+            let line = receiver.borrow_and_update().clone();
+            let bytes = line.len();
+            if let Some(line) = memory.admit(line, bytes).await {
+                return Some((memory.attach(line), (receiver, budget)));
+            }
+        }
     })
 }

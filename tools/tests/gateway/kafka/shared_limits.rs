@@ -1,14 +1,19 @@
 //! One user's Kafka clients exhaust its share of a resource, and those of another user are still served.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use kafka_protocol::{
     ResponseError::*,
-    messages::{GroupId, JoinGroupRequest, LeaveGroupRequest, join_group_request::JoinGroupRequestProtocol},
+    messages::{
+        FetchRequest, GroupId, JoinGroupRequest, LeaveGroupRequest,
+        join_group_request::JoinGroupRequestProtocol,
+    },
     protocol::StrBytes,
 };
 use sequor_broker::testing::Cluster;
 use sequor_client::Client;
-use tokio::io::AsyncWriteExt as _;
+use tokio::{io::AsyncWriteExt as _, time::timeout};
 
 use super::{access_control::log_in, groups::Member, test_client::*};
 use crate::gateway::{
@@ -100,6 +105,40 @@ async fn incomplete_requests_exhaust_only_their_users_memory() {
     }
     drop(stalled);
     assert_eq!(shop.receive_offset().await, Ok(11));
+}
+
+#[test]
+async fn unread_fetches_delay_only_their_user_and_idle_fetches_nobody() {
+    let cluster = Cluster::start(1).await.unwrap();
+    let (gateway, admin, mut shop, mut ops) = start_with_users(&cluster).await;
+    for user in ["shop", "ops"] {
+        admin.acls().grant(user, &rules("read topic:orders")).await.unwrap();
+    }
+    let value = "x".repeat(700_000);
+    for offset in 0..12 {
+        assert_eq!(ops.produce("orders", ANONYMOUS, &[&value]).await, Ok(offset));
+    }
+    let fetch_from = |offset| fetch_request(&[("orders", offset)], i32::MAX).with_min_bytes(i32::MAX);
+
+    // A response has 11 records, so 17 fit into the share of 128 MiB.
+    let mut held = Vec::new();
+    for _ in 0..17 {
+        let mut idle = log_in(&gateway, "shop", SHOP).await.unwrap();
+        idle.send(11, &fetch_from(12)).await;
+        let mut unread = log_in(&gateway, "shop", SHOP).await.unwrap();
+        unread.send(11, &fetch_from(0)).await;
+        timeout(Duration::from_secs(20), unread.0.peek(&mut [0])).await.unwrap().unwrap();
+        held.extend([idle, unread]);
+    }
+
+    shop.send(11, &fetch_from(0)).await;
+    for _ in 0..3 {
+        ops.call(11, &fetch_from(0)).await;
+    }
+    assert!(shop.0.try_read(&mut [0]).is_err(), "the fetch waits");
+    drop(held);
+    let mut response = shop.receive::<FetchRequest>(11).await.unwrap();
+    assert!(!decode_records(response.responses[0].partitions[0].records.take().unwrap()).is_empty());
 }
 
 #[test]

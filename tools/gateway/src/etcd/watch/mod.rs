@@ -72,6 +72,7 @@ pub(super) fn serve(
     requests: EtcdMessageStream<WatchRequest>,
 ) -> EtcdMessageStream<WatchResponse> {
     let (responses, mut receiver) = mpsc::channel(1);
+    let outgoing = ctx.with_backpressure(stream::poll_fn(move |context| receiver.poll_recv(context)).boxed());
     let watches = WatchStream {
         ctx,
         responses: responses.clone(),
@@ -89,7 +90,7 @@ pub(super) fn serve(
             Err(status) = watches.serve(requests) => drop(responses.send(Err(status)).await),
         }
     });
-    stream::poll_fn(move |context| receiver.poll_recv(context)).boxed()
+    outgoing
 }
 
 /// The state of one watch of the stream.

@@ -20,7 +20,7 @@ use crate::kafka::{
 /// Typical number of bytes by which Kafka's encoding of a record is larger than sequor's.
 const RECORD_GROWTH_BYTES: usize = 8;
 /// The first batch of a response may exceed all limits (KIP-74), up to this many bytes. Any record fits.
-const FIRST_BATCH_BYTES_MAX: usize = BATCH_BYTES_MAX + (64 << 10);
+pub(super) const FIRST_BATCH_BYTES_MAX: usize = BATCH_BYTES_MAX + (64 << 10);
 /// How long a tail with a backlog stays open while others wait. Closing it discards what it has read ahead.
 const TURN_DURATION: Duration = Duration::from_secs(1);
 

@@ -28,7 +28,7 @@ use tokio::{
 };
 
 use self::{
-    cursor::Cursor,
+    cursor::{Cursor, FIRST_BATCH_BYTES_MAX},
     session::{PartitionKey, PartitionState},
 };
 use super::{
@@ -38,6 +38,7 @@ use super::{
     user::User,
     wire::record_encoder::RecordEncoder,
 };
+use crate::server::response_memory::Reservation;
 
 /// Maximum size of a response's records in bytes.
 const RESPONSE_BYTES_MAX: usize = 8 << 20;
@@ -131,7 +132,13 @@ impl PartitionRead<'_> {
     }
 }
 
-pub(super) async fn fetch(connection: &Connection, request: FetchRequest, version: i16) -> FetchResponse {
+/// Responds with records, for which it leaves `memory` reserved.
+pub(super) async fn fetch(
+    connection: &Connection,
+    request: FetchRequest,
+    version: i16,
+    memory: &mut Reservation,
+) -> FetchResponse {
     let started = Instant::now();
     let session = &mut *connection.fetch_session.lock().await;
     if let Err(error) = session.apply_request(&request) {
@@ -164,7 +171,7 @@ pub(super) async fn fetch(connection: &Connection, request: FetchRequest, versio
     open_tails(&connection.user, &mut reads).await;
     tokio::select! {
         biased;
-        () = collect_records(&mut reads, &request, started) => {}
+        () = collect_records(&mut reads, &request, started, memory) => {}
         () = connection.liveness.closed() => {}
     }
 
@@ -199,8 +206,13 @@ async fn open_tails(user: &User, reads: &mut [PartitionRead<'_>]) {
     }
 }
 
-/// Encodes records until the response is due.
-async fn collect_records(reads: &mut [PartitionRead<'_>], request: &FetchRequest, started: Instant) {
+/// Encodes records until the response is due. While it waits for more, it holds memory only for those that it has.
+async fn collect_records(
+    reads: &mut [PartitionRead<'_>],
+    request: &FetchRequest,
+    started: Instant,
+    memory: &mut Reservation,
+) {
     let mut wait = Duration::from_millis(u64::try_from(request.max_wait_ms).unwrap_or(0)).min(WAIT_MAX);
     let mut min_bytes = usize::try_from(request.min_bytes).unwrap_or(0);
     // This request will not get the records of a partition without a tail, so it must not wait for them.
@@ -215,16 +227,24 @@ async fn collect_records(reads: &mut [PartitionRead<'_>], request: &FetchRequest
     let limit = usize::try_from(request.max_bytes).unwrap_or(0).min(RESPONSE_BYTES_MAX);
     let mut timer = pin!(sleep_until(started + wait));
     let mut backlog_timer = pin!(sleep_until(started + BACKLOG_WAIT_MIN));
-    let collect = poll_fn(|context| {
+    let bytes_max = limit.max(FIRST_BATCH_BYTES_MAX);
+    // Returns whether the response is due. Without memory, the records that are already encoded are sent early.
+    let mut poll_collect = |context: &mut Context<'_>, memory: &mut Reservation| {
+        if !memory.try_grow(bytes_max) {
+            return Poll::Ready(total_bytes > 0);
+        }
         let must_send = reads
             .iter_mut()
             .fold(false, |any, it| it.encode_ready_records(context, &mut total_bytes, limit) | any);
+        memory.shrink(total_bytes);
         let awaits_backlog = reads.iter().any(PartitionRead::is_waiting_for_backlog)
             && backlog_timer.as_mut().poll(context).is_pending();
         let is_due = total_bytes >= min_bytes || timer.as_mut().poll(context).is_ready();
-        if must_send || is_due && !awaits_backlog { Poll::Ready(()) } else { Poll::Pending }
-    });
-    collect.await;
+        if must_send || is_due && !awaits_backlog { Poll::Ready(true) } else { Poll::Pending }
+    };
+    while !poll_fn(|context| poll_collect(context, memory)).await {
+        memory.grow(bytes_max).await;
+    }
 }
 
 fn to_topic_responses(reads: Vec<PartitionRead<'_>>) -> Vec<FetchableTopicResponse> {

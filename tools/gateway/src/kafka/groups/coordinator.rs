@@ -352,7 +352,10 @@ mod tests {
         let client = Client::connect(&cluster.client_config()).await.unwrap();
         let rules = ["group kafka/billing", "limit keys:2kB"].map(|rule| rule.parse::<AclRule>().unwrap());
         client.acls().grant("shop", &rules).await.unwrap();
-        let shop = &Users::new(client.clone(), 1).get("shop".into()).await.unwrap();
+        let shop = &Users::new(client.clone(), 1, crate::server::request_body::BodyMemory::for_gateway())
+            .get("shop".into())
+            .await
+            .unwrap();
         let gateways = Arc::new(Gateways::register(&client, "localhost:1".parse().unwrap()).await);
         let first = Coordinator::new(client.kv(), Arc::clone(&gateways));
         let id = &GroupId::new("billing").unwrap();

@@ -6,15 +6,14 @@ use futures_util::future::try_join_all;
 use sequor_client::{Kv, KvError, RangeQuery, TransactionInfo};
 
 use super::{state::StoredState, transactional_id::TransactionalId};
-use crate::kafka::stored::TRANSACTION_STATE;
-use crate::kafka::sweeper::skip_if_rejected;
+use crate::kafka::{stored::TRANSACTION_STATE, sweeper::skip_if_rejected};
 
 /// Idle time in milliseconds after which an id is deleted, like Kafka's `transactional.id.expiration.ms`.
 const ID_EXPIRY_MS: i64 = 7 * 24 * 3_600_000;
 /// Number of ids or transactions that are deleted concurrently.
 const CONCURRENT_DELETIONS: usize = 64;
 
-pub(in crate::kafka) async fn has_transactional_ids(kv: &Kv) -> Result<bool, KvError> {
+pub(super) async fn has_transactional_ids(kv: &Kv) -> Result<bool, KvError> {
     let first = RangeQuery::new(TRANSACTION_STATE.all_keys()).keys_only().limit(1);
     Ok(!kv.range(first).await?.page.items.is_empty())
 }
