@@ -5,7 +5,7 @@ use std::{num::NonZeroU32, time::Duration};
 use proptest::prelude::RngExt as _;
 use rand_chacha::{ChaCha8Rng, rand_core::SeedableRng as _};
 use sequor_client::{
-    Client, Consumer, ConsumerBuilder, ConsumerError, ConsumerGroupState, Record,
+    Client, Consumer, ConsumerBuilder, ConsumerError, ConsumerGroupState, Record, TopicRetention,
     protocol::{Offset, RecordFilter, Rejection},
     stored::StoredValue as _,
 };
@@ -272,6 +272,39 @@ fn group_does_not_need_the_producers_of_other_topics() {
         }
 
         assert!(client.producers().delete("app/yours").await.unwrap());
+        let rejected = client.producers().delete("app/mine").await;
+        assert!(format!("{rejected:?}").contains("ProducerInUse"), "{rejected:?}");
+    });
+}
+
+#[test]
+fn group_of_one_topic_does_not_need_other_producers_if_thousands_of_topics_start_with_its_name() {
+    simulate(1, 1, |cluster| async move {
+        let client = cluster.client().await.unwrap();
+        let partitions = NonZeroU32::new(1024).unwrap();
+        for name in ["mine-a", "mine-b"] {
+            client.topics().create_partitioned(name, TopicRetention::Inherited, partitions).await.unwrap();
+        }
+        let filter = RecordFilter { producer: Some("app/*".into()), ..RecordFilter::topic("mine") };
+        let group = ConsumerGroupState { name: "single".into(), filter, ..Default::default() };
+        client.kv().put(group.storage_key(), group.encode()).await.unwrap();
+        for topic in ["mine", "yours"] {
+            client.append_once(format!("app/{topic}"), [Record::new("x").with_topic(topic)]).await.unwrap();
+        }
+
+        assert!(client.producers().delete("app/yours").await.unwrap());
+    });
+}
+
+#[test]
+fn group_of_all_partitions_needs_the_producer_of_the_first() {
+    simulate(1, 1, |cluster| async move {
+        let client = cluster.client().await.unwrap();
+        let filter = RecordFilter { producer: Some("app/*".into()), ..RecordFilter::topic("mine#*") };
+        let group = ConsumerGroupState { name: "all".into(), filter, ..Default::default() };
+        client.kv().put(group.storage_key(), group.encode()).await.unwrap();
+        client.append_once("app/mine", [Record::new("x").with_topic("mine")]).await.unwrap();
+
         let rejected = client.producers().delete("app/mine").await;
         assert!(format!("{rejected:?}").contains("ProducerInUse"), "{rejected:?}");
     });

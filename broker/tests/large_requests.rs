@@ -203,7 +203,9 @@ fn status_reports_the_fullest_of_many_quotas() {
         let rules = [AclRule::Write(format!("t{number}/")), AclRule::Limit(QuotaKind::Keys, 1000)];
         rules.map(|rule| Op::put(rule.storage_key(&client(number)), ""))
     }));
-    cluster.commit_ops([Op::put("t399/key", vec![b'v'; 900])]);
+    let fullest = cluster.core(1).register_client(&client(399), None).unwrap();
+    cluster
+        .call_as(fullest, crate::access_control::txn_request(1, vec![Op::put("t399/key", vec![b'v'; 900])]));
 
     let response = cluster.call(GetStatusRequest.into());
     frame::encode_response(RequestId(1), &response).unwrap();

@@ -98,6 +98,7 @@ fn status_shows_the_usage_of_other_clients_only_with_read_state() {
             let usage = client.cluster().status(BrokerId(1), HOUR).await.unwrap().health.usage;
             let mut named: Vec<_> = usage.into_iter().filter_map(|usage| usage.client).collect();
             named.sort();
+            named.dedup();
             assert_eq!(named, expected);
         }
     });
@@ -184,9 +185,10 @@ fn release_keeps_data_positions_and_what_other_clients_use() {
         let mut kept = admin.acls().release("old", UsedProducers::Keep).await.unwrap();
 
         use LimitedResourceKind::{
-            Fences, IdempotencyKeys, Leases, Names, ProducerFences, RecordBytes, Topics, Transactions,
+            Fences, IdempotencyKeys, KeyBytes, Leases, Names, ProducerFences, RecordBytes, Topics,
+            Transactions,
         };
-        kept.retain(|(of, _)| !matches!(of, IdempotencyKeys | RecordBytes));
+        kept.retain(|(of, _)| !matches!(of, IdempotencyKeys | KeyBytes | RecordBytes));
         assert_eq!(
             kept,
             [(Leases, 1), (Names, 2), (Topics, 1), (Fences, 2), (ProducerFences, 1), (Transactions, 1)]
@@ -208,6 +210,22 @@ fn release_keeps_data_positions_and_what_other_clients_use() {
 
         admin.acls().release("old", UsedProducers::Delete).await.unwrap();
         assert!(admin.producers().get("import").await.unwrap().is_some(), "another client has opened it");
+    });
+}
+
+#[test]
+fn release_keeps_a_producer_name_that_another_client_has_fenced() {
+    with_cluster(1, |cluster, admin| async move {
+        let old = connect_as(&cluster, &admin, "old", "append producer:import").await;
+        let new = connect_as(&cluster, &admin, "new", "append producer:import, lock import").await;
+        old.producer("import").open().await.unwrap();
+        let lock = new.lock("import").fence(FenceScope::Producer("import".into())).acquire().await.unwrap();
+        lock.release().await.unwrap();
+
+        admin.acls().revoke_all("old").await.unwrap();
+        admin.acls().release("old", UsedProducers::Delete).await.unwrap();
+        assert_eq!(admin.fences().list().await.unwrap().len(), 1);
+        assert!(admin.producers().get("import").await.unwrap().is_some());
     });
 }
 

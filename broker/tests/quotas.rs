@@ -111,7 +111,7 @@ fn quotas_limit_leases_and_connections() {
 }
 
 #[test]
-fn quota_limits_the_size_of_the_keys_that_a_client_may_write() {
+fn quota_limits_the_size_of_the_keys_that_a_client_wrote_last() {
     let (mut cluster, client) =
         cluster_with_rules(&["write keys:invoices/", "lock deploy", "limit keys:1kB"]);
     let mut number = 1;
@@ -122,13 +122,10 @@ fn quota_limits_the_size_of_the_keys_that_a_client_may_write() {
     let put = |key: &'static str, bytes| Op::put(key, vec![b'x'; bytes]);
     let is_done = |response| matches!(response, Response::Txn(_));
 
-    // Another client's keys count, too, if they are below `invoices/`.
-    assert!(is_done(write(
-        &mut cluster,
-        ClientId::default(),
-        vec![put("invoices/1", 390), put("orders/1", 9000)]
-    )));
+    // Another client's key counts only once this one replaces it.
+    assert!(is_done(write(&mut cluster, ClientId::default(), vec![put("invoices/1", 9000)])));
     assert!(is_done(write(&mut cluster, client, vec![put("invoices/2", 590)])));
+    assert!(is_done(write(&mut cluster, client, vec![put("invoices/1", 390)])));
 
     let Response::Rejected(rejection) = write(&mut cluster, client, vec![put("invoices/3", 0)]) else {
         panic!("even the key alone exceeds the quota")
@@ -152,12 +149,30 @@ fn quota_limits_the_size_of_the_keys_that_a_client_may_write() {
     let all = KeyRange::between("invoices/1", "invoices/2");
     assert!(is_done(write(&mut cluster, client, vec![put("invoices/3", 390), Op::delete(all)])));
 
-    // The administrator has no quota. A client that is above its quota can still shrink its keys.
-    assert!(is_done(write(&mut cluster, ClientId::default(), vec![put("invoices/4", 5000)])));
-    assert!(is_done(write(&mut cluster, client, vec![put("invoices/4", 4000)])));
-    assert!(!is_done(write(&mut cluster, client, vec![put("invoices/4", 4001)])));
+    // A client that is above a lowered quota can still shrink its keys.
+    let lower = Op::put("limit keys:500B".parse::<AclRule>().unwrap().storage_key(CLIENT), "");
+    assert!(is_done(write(&mut cluster, ClientId::default(), vec![lower])));
+    assert!(is_done(write(&mut cluster, client, vec![put("invoices/2", 500)])));
+    assert!(!is_done(write(&mut cluster, client, vec![put("invoices/2", 501)])));
     assert!(is_done(write(&mut cluster, client, vec![Op::delete(KeyRange::prefix("invoices/"))])));
-    assert!(is_done(write(&mut cluster, client, vec![put("invoices/4", 990)])));
+    assert!(is_done(write(&mut cluster, client, vec![put("invoices/4", 490)])));
+}
+
+#[test]
+fn write_after_a_bulk_deletion_gets_the_freed_quota() {
+    harness::with_cluster(1, |cluster, admin| async move {
+        let client =
+            crate::principals::connect_as(&cluster, &admin, CLIENT, "write keys:, limit keys:30kB").await;
+        let puts = (0..5000).map(|number| Op::put(format!("k/{number:04}"), ""));
+        client
+            .kv()
+            .transact(puts.fold(sequor_client::Transaction::new(), sequor_client::Transaction::then))
+            .await
+            .unwrap();
+
+        client.kv().delete(KeyRange::prefix("k/")).await.unwrap();
+        client.kv().put("k", vec![0; 29_000]).await.unwrap();
+    });
 }
 
 #[test]

@@ -257,6 +257,30 @@ fn one_principal_cannot_exhaust_a_shared_limit() {
 }
 
 #[test]
+fn keys_count_for_their_writer_and_not_for_others_that_may_write_them() {
+    run_with_timeout(async {
+        let config =
+            PartialConfig { checkpoint_bytes_max: Some(CHECKPOINT_BYTES_MAX), ..PartialConfig::default() };
+        let cluster = Cluster::builder().broker_count(1).config_overrides(config).start().await.unwrap();
+        let admin = Client::connect(&cluster.client_config()).await.unwrap();
+        let hog = connect_as(&cluster, &admin, "hog", "write keys:hog/").await;
+        let worker = connect_as(&cluster, &admin, "worker", "write keys:").await;
+        let mut taken = 0;
+        while put_long_key(&hog, taken).await.is_ok() {
+            taken += 1;
+        }
+
+        put_long_key(&worker, taken).await.unwrap();
+        let of_checkpoint =
+            usage(&admin).await.into_iter().filter(|it| it.of == LimitedResourceKind::CheckpointBytes);
+        assert_eq!(of_checkpoint.filter_map(|it| it.client).next().unwrap(), "hog");
+        admin.acls().revoke_all("hog").await.unwrap();
+        let kept = admin.acls().release("hog", UsedProducers::Keep).await.unwrap();
+        assert!(kept.iter().any(|&(of, bytes)| of == LimitedResourceKind::KeyBytes && bytes > 4000 * taken));
+    });
+}
+
+#[test]
 fn one_principal_cannot_take_all_connections() {
     run_with_timeout(async {
         let config = PartialConfig { connections_max: Some(17), ..PartialConfig::default() };

@@ -86,10 +86,8 @@ fn key_quota_counts_all_kinds_of_an_extension() {
     let exceeds_quota =
         |error: KvError| matches!(error.rejection(), Some(Rejection::StorageQuotaExceeded { .. }));
 
-    // Keys that are older than the quota count too, but only those of the principal's object.
-    for (kind, name) in [(LEDGER, "eu"), (LEDGER, "asia"), (INVOICE, "us")] {
-        put(kind, name).unwrap();
-    }
+    // Keys that are older than the quota count too.
+    put(LEDGER, "eu").unwrap();
     cluster.run_ok(&["access", "grant", "billing", "manage example.billing eu, limit keys:1kB"]);
     cluster.run_ok(&["access", "revoke", "billing", "manage example.billing *"]);
     put(INVOICE, "eu").unwrap();

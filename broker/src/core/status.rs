@@ -7,8 +7,10 @@ use sequor_protocol::{
     DivergedFollower, FeatureLevels, Member, Offset, OperationPanicCount, ResourceUsage, ServerHello,
     limits::{CLIENT_NAME_BYTES_MAX, STATUS_QUOTAS_MAX},
 };
-use sequor_state::cluster::authorization::{Principal, RequiredPermission};
-use sequor_state::state_machine::StateMachine;
+use sequor_state::{
+    cluster::authorization::{Principal, RequiredPermission},
+    state_machine::StateMachine,
+};
 
 use super::{
     BrokerCore, PEER_VERSIONS, PeerHello, RegisteredAddress,
@@ -94,7 +96,7 @@ impl BrokerCore {
             .machine()
             .resource_usage()
             .into_iter()
-            .chain(self.disk_shares())
+            .chain(self.space_shares())
             .chain(self.host_stats.checkpoint_size_usage.clone())
             .chain(self.host_stats.memory_usage.clone());
         let (mut of_clients, mut usage): (Vec<_>, Vec<_>) = all.partition(|usage| usage.client.is_some());
@@ -113,15 +115,20 @@ impl BrokerCore {
         usage
     }
 
-    /// Returns the size of each principal's records, with its share of this broker's disk.
-    fn disk_shares(&self) -> impl Iterator<Item = ResourceUsage> {
+    /// Returns how much of this broker's disk and checkpoint each principal holds, with its shares.
+    fn space_shares(&self) -> impl Iterator<Item = ResourceUsage> {
+        let share = |client: &str, count, total: &ResourceUsage| {
+            let limit = wire::limits::principal_share(total.limit, total.count.saturating_sub(count));
+            (count > 0).then(|| ResourceUsage { of: total.of, client: Some(client.to_owned()), count, limit })
+        };
         let state = self.state.machine();
-        let with_share =
-            state.record_bytes_by_client().filter(|(client, _)| !state.kv().acl().is_administrator(client));
-        with_share.filter_map(|(client, count)| {
-            let disk = self.replica.volume.usage()?;
-            let limit = wire::limits::principal_share(disk.limit, disk.count.saturating_sub(count));
-            Some(ResourceUsage { client: Some(client.to_owned()), count, limit, ..disk })
+        let disk = self.replica.volume.usage();
+        state.clients_with_shares().flat_map(move |client| {
+            let of_disk = disk.as_ref().and_then(|disk| share(client, state.disk_bytes_of(client), disk));
+            let of_checkpoint = self.host_stats.checkpoint_size_usage.as_ref().and_then(|checkpoint| {
+                share(client, state.checkpoint_bytes_of(client).min(checkpoint.count), checkpoint)
+            });
+            of_disk.into_iter().chain(of_checkpoint)
         })
     }
 

@@ -22,9 +22,9 @@ use sequor_protocol::{
     Rejection, Request, RequestMetadata, Response, ServerHello, StreamKind,
 };
 use sequor_state::cluster::authorization::Principal;
-use sequor_transport::client_certificates::{CertificateInUse, ClientCertificates};
 use sequor_transport::{
     address::Address,
+    client_certificates::{CertificateInUse, ClientCertificates},
     close_codes::CloseCode,
     quic::{self, QuicEndpointRole, QuicSettings},
     relay::TunnelLayer,

@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
 /// Each feature level, with the first release that supports it.
-const RELEASES: &[(u16, &str)] = &[(5, "0.1.0")];
+const RELEASES: &[(u16, &str)] = &[(6, "0.1.0")];
 
 /// The oldest feature level. Only unreleased builds have written data of a lower level, and this build refuses it.
 pub const FEATURE_LEVEL_MIN: u16 = RELEASES[0].0;

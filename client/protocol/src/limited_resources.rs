@@ -22,7 +22,7 @@ pub enum LimitedResourceKind {
     Fences,
     /// Idempotency keys of transactions that may still be retried.
     IdempotencyKeys,
-    /// The total size of the keys and values that a client may write, if it has a
+    /// The total size of the keys and values that a client wrote last, if it has a
     /// [`QuotaKind::Keys`](super::QuotaKind::Keys) quota.
     KeyBytes,
     /// Pending bulk deletions, whose deleted keys the brokers have not yet moved to the MVCC history.

@@ -32,7 +32,7 @@ Exit code 3: a broker is unreachable, does not support the level, or has another
 
 Examples:
   sequor upgrade finalize
-  sequor upgrade finalize --level 5")]
+  sequor upgrade finalize --level 6")]
     Finalize {
         /// The new level. Default: the highest one that any broker supports.
         #[arg(long)]

@@ -14,9 +14,7 @@
 //! evaluates nothing until it has applied an entry of its own term, and thus all earlier entries
 //! (`Replica::can_evaluate_requests`).
 
-use sequor_protocol::{
-    LimitedResourceKind, MemberChange, ProducerId, Rejection, Response, limits::DECOMPRESSED_BYTES_MAX,
-};
+use sequor_protocol::{MemberChange, ProducerId, Rejection, Response, limits::DECOMPRESSED_BYTES_MAX};
 use sequor_state::{
     catch_panic::CaughtPanic,
     keys::kv::KvView,
@@ -35,7 +33,6 @@ use super::{
     proposer::Proposer,
     request_queue::{DecodedRequest, QueuedRequest},
     retry_after_panic::PanicBackoffs,
-    space_shares::SpaceShares,
 };
 use crate::core::{
     HaltReason, StreamId, applied_state::indexed_state_machine::AppliedState, reads::DiskReadWaiter,
@@ -46,11 +43,10 @@ use crate::core::{
 pub(in crate::core) struct Leader {
     proposer: Proposer,
     panic_backoffs: PanicBackoffs,
-    /// Whether a request was rejected because too many bulk deletions are pending. The leader then proposes no-op
-    /// entries until they have finished.
+    /// Whether a request was rejected while bulk deletions are pending, which count towards limits and quotas. The
+    /// leader then proposes no-op entries until they have finished.
     must_finish_bulk_deletions: bool,
     failed_transactions: FailedTransactionSweep,
-    space_shares: SpaceShares,
 }
 
 impl Leader {
@@ -60,7 +56,6 @@ impl Leader {
             panic_backoffs: PanicBackoffs::default(),
             must_finish_bulk_deletions: false,
             failed_transactions: FailedTransactionSweep::default(),
-            space_shares: SpaceShares::default(),
         }
     }
 
@@ -263,12 +258,6 @@ impl Leader {
             context.responses.push(caller, Response::Rejected(rejection));
             return Ok(());
         }
-        if let EvaluationResult::Reject(Rejection::TooMany {
-            of: LimitedResourceKind::BulkDeletions, ..
-        }) = evaluation
-        {
-            self.must_finish_bulk_deletions = true;
-        }
 
         let pending = self.proposer.run_with_rollback_on_panic(context, draft, |context, draft| {
             let principal = context.clients.principal(caller.client);
@@ -278,11 +267,12 @@ impl Leader {
                 .check_managed_changes(principal, effects)
                 .and_then(|()| state.check_stored_values(principal, effects))
                 .and_then(|()| check_fences(state, &self.panic_backoffs, principal, fencing_tokens, effects))
-                .and_then(|()| check_limits(context, &mut self.space_shares, state, principal, &evaluation));
+                .and_then(|()| check_limits(context, state, principal, &evaluation));
             let pending = add_to_draft(context, draft, principal, evaluation, checked);
             context.injected_panics.panic_if_scheduled(type_name);
             pending
         })?;
+        self.must_finish_bulk_deletions |= matches!(pending, PendingResponse::NoWrite(Response::Rejected(_)));
         if *wants_leader_only_ack && let PendingResponse::Write(Response::Append(appended)) = &pending {
             draft.leader_only_acks.push((caller, Response::Accepted(appended.clone())));
         }

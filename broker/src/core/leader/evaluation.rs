@@ -13,7 +13,7 @@ use sequor_wal::{PrefetchTask, ReadError};
 
 use super::{
     LeaderContext, next_entry_builder::EntryDraft, pending_responses::PendingResponse,
-    request_queue::QueuedRequest, retry_after_panic::PanicBackoffs, space_shares::SpaceShares,
+    request_queue::QueuedRequest, retry_after_panic::PanicBackoffs, space_shares::check_space_shares,
 };
 use crate::core::{reads::ReadRequest, work_budget::WORK_PER_WRITE};
 
@@ -92,7 +92,6 @@ pub(super) fn check_fences(
 /// Checks that an evaluation's effects keep a principal within its quotas, and within the limits that it shares.
 pub(super) fn check_limits(
     context: &LeaderContext<'_>,
-    space_shares: &mut SpaceShares,
     state: &StateMachine,
     principal: &Principal,
     evaluation: &EvaluationResult,
@@ -100,7 +99,7 @@ pub(super) fn check_limits(
     let growth = state.resource_growth(evaluation.effects());
     state.check_quotas(principal, evaluation.effects(), &growth)?;
     state.check_shared_tables(principal, &growth)?;
-    space_shares.check(context, state, principal, evaluation, &growth)
+    check_space_shares(context, state, principal, evaluation, &growth)
 }
 
 /// Adds an evaluation's effects and audit record to the draft, unless `checked` has a rejection for them.

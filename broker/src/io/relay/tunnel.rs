@@ -17,9 +17,9 @@ use std::{
 };
 
 use rustls::pki_types::{CertificateDer, UnixTime};
-use sequor_protocol::limits::principal_share;
 use sequor_protocol::{
     ALPN_CLIENT,
+    limits::principal_share,
     relay::{RelayRejection, RelayRequest, RelayResponse},
 };
 use sequor_transport::{

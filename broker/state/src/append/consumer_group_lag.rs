@@ -54,7 +54,7 @@ const GROUP_BYTES_MAX: usize = 72 << 10;
 const FILTER_NAME_BYTES_MAX: usize = 255;
 /// Maximum number of removals that one listing of groups visits. Beyond it, clients read the log to rule out a loss.
 const VISITED_REMOVALS_MAX: usize = 1 << 13;
-/// Beyond this number of topics, a filter is assumed to select records of every producer that it matches.
+/// Beyond this number of topics, a topic prefix is assumed to select records of every producer that it matches.
 const VISITED_TOPICS_MAX: usize = 1 << 11;
 /// Marks a `revision_at_reset` that is no revision, but stands for a commit whose records could not be counted.
 const RECOUNT_FLAG: u64 = 1 << 63;
@@ -770,13 +770,21 @@ impl ConsumerGroupTable {
 
 /// Returns `false` if a producer has never written to any of the topics that a filter selects.
 fn may_have_records(producer: &str, filter: &RecordFilter, state: &StateMachine) -> bool {
-    let prefix = filter.topic_prefix.as_ref().map(|TopicPrefix { prefix }| prefix.as_str());
-    let Some(prefix) = filter.topic.as_deref().or(prefix) else { return true };
     let counts = state.producers.record_counts(producer);
+    let may_have_written = |topic: &str| counts.get(topic) != Some(0) && state.topics.get(topic).is_some();
+    let Some(topics) = &filter.topic_prefix else {
+        return filter.topic.as_deref().is_none_or(may_have_written);
+    };
+    // The name of a topic's first partition does not start with the prefix `NAME#`.
+    if topics.parent_topic().is_some_and(may_have_written) {
+        return true;
+    }
+
+    let prefix = topics.prefix.as_str();
     let names =
         state.topics.iter_from(prefix).map(|(name, _)| name).take_while(|name| name.starts_with(prefix));
     names.enumerate().any(|(visited, name)| {
-        visited == VISITED_TOPICS_MAX || filter.selects_topic(name) && counts.get(name) != Some(0)
+        visited == VISITED_TOPICS_MAX || topics.matches(name) && may_have_written(name)
     })
 }
 

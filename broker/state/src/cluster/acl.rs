@@ -152,20 +152,9 @@ impl AclTable {
         self.quotas.get(client)
     }
 
-    /// Returns each principal that has a key size quota, with the keys that it may write and the quota in bytes.
-    pub(crate) fn key_size_quotas(&self) -> impl Iterator<Item = (&str, &KeyRanges, u64)> + Clone {
-        self.quotas_of_kind(QuotaKind::Keys)
-            .map(|(client, limit)| (client, self.writable_keys(client), limit))
-    }
-
     /// Returns each principal that has a quota of this kind, with its amount.
-    pub(super) fn quotas_of_kind(&self, kind: QuotaKind) -> impl Iterator<Item = (&str, u64)> + Clone {
+    pub(super) fn quotas_of_kind(&self, kind: QuotaKind) -> impl Iterator<Item = (&str, u64)> {
         self.quotas.iter().filter_map(move |(client, limits)| Some((&client[..], *limits.get(&kind)?)))
-    }
-
-    /// Returns the keys that a principal may write. They count towards its quota and its shares.
-    pub(crate) fn writable_keys(&self, client: &str) -> &KeyRanges {
-        &self.grants_of(client).writable_keys
     }
 
     /// Returns whether a principal has no ACL rule, and may therefore do nothing.

@@ -4,7 +4,8 @@
 //!   entry   | SetPrincipal billing | its writes | SetPrincipal shop | its writes |
 //! ```
 //!
-//! An item belongs to the principal whose write has created it. Behind a gateway, that is the impersonated principal.
+//! An item belongs to the principal whose write has created it, and a key to its last writer. Behind a gateway, that is
+//! the impersonated principal.
 //! Each entry starts with the built-in administrator, so its writes need no [`SetPrincipal`](crate::ops::SetPrincipal).
 
 use std::sync::Arc;
@@ -140,8 +141,13 @@ impl PrincipalTable {
         self.state_hash
     }
 
+    /// Iterates over the names in the order of their ids.
+    pub(crate) fn names(&self) -> impl Iterator<Item = &str> {
+        self.names.iter().map(|name| &**name)
+    }
+
     pub(crate) fn to_checkpoint(&self) -> Vec<&str> {
-        self.names.iter().map(|name| &**name).collect()
+        self.names().collect()
     }
 
     pub(crate) fn from_checkpoint(names: &[String]) -> Self {

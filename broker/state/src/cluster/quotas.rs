@@ -44,6 +44,10 @@ impl StateMachine {
                 _ => None,
             };
             if let Some(bytes) = grown_bytes.filter(|bytes| *bytes > max) {
+                // Keys count until their bulk deletion has finished, and the client retries this rejection.
+                if kind == QuotaKind::Keys && self.kv.bulk_deletion_count() > 0 {
+                    return Err(quota_exceeded_rejection(client, kind, max, RETRY_AFTER_MS));
+                }
                 let limit = AclRule::Limit(kind, max).to_string();
                 return Err(Rejection::StorageQuotaExceeded { client: client.to_owned(), limit, bytes });
             }
@@ -56,14 +60,13 @@ impl StateMachine {
         SessionPurpose::ALL.into_iter().map(|purpose| self.sessions.usage(purpose).held_by(owner)).sum()
     }
 
-    /// Returns the size of the keys that a principal may write after these effects, if they increase it.
+    /// Returns the size of a principal's keys after these effects, if they increase it.
     fn key_bytes_if_grown(&self, client: &str, effects: &[EntryEffect]) -> Option<u64> {
         let Some(EntryEffect::Commit(LoggedOp { op: commit, .. })) = effects.first() else { return None };
+        let owner = self.principals.id_of(client);
         let mut after = self.kv.clone();
-        after.apply(&commit.key_writes, &commit.concatenated_values, 0, 0);
-
-        let keys = self.kv.acl().writable_keys(client);
-        Some(after.quota_bytes_used(keys)).filter(|bytes| *bytes > self.kv.quota_bytes_used(keys))
+        after.apply(&commit.key_writes, owner, &commit.concatenated_values, 0, 0);
+        Some(after.usage().bytes.held_by(owner)).filter(|bytes| *bytes > self.key_bytes_of(client))
     }
 
     /// Returns the usage of each quota on stored bytes.
@@ -78,8 +81,8 @@ impl StateMachine {
         let records = acl.quotas_of_kind(QuotaKind::Records).map(move |(client, limit)| {
             usage(LimitedResourceKind::RecordBytes, client, self.record_bytes_of(client), limit)
         });
-        records.chain(acl.key_size_quotas().map(move |(client, keys, limit)| {
-            usage(LimitedResourceKind::KeyBytes, client, self.kv.quota_bytes_used(keys), limit)
+        records.chain(acl.quotas_of_kind(QuotaKind::Keys).map(move |(client, limit)| {
+            usage(LimitedResourceKind::KeyBytes, client, self.key_bytes_of(client), limit)
         }))
     }
 }

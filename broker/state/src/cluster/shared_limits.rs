@@ -6,7 +6,7 @@
 //! The state machine knows the limits of its tables. Only a broker knows those of its disk and its checkpoints, and
 //! checks them with the same [`check_share`].
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use sequor_protocol::{
     FenceScope, LimitedResourceKind, Rejection, ResourceUsage, SessionPurpose, TopicChange,
@@ -17,10 +17,7 @@ use sequor_protocol::{
 };
 use smallvec::SmallVec;
 
-use super::{
-    authorization::Principal,
-    ownership::{PrincipalId, UsageByOwner},
-};
+use super::{authorization::Principal, ownership::UsageByOwner};
 use crate::{
     keys::kv::{KeyWrite, is_progress_key},
     leases::txn_deduplication::IDEMPOTENCY_KEYS_MAX,
@@ -51,7 +48,7 @@ pub struct ResourceGrowth {
     pub extends_checkpoint: bool,
     /// Whether the request adds a session, or extends the deduplication window or the aborted ranges of a producer.
     pub extends_producer: bool,
-    /// Whether the request is a transaction that only deletes, or changes ACL rules.
+    /// Whether the request is a transaction that removes a fence, or only deletes keys and changes ACL rules.
     is_administrative: bool,
 }
 
@@ -240,22 +237,36 @@ impl StateMachine {
         self.topics.byte_usage().held_by(owner) + self.staging.byte_usage().held_by(owner)
     }
 
-    /// Returns each principal that has stored records, with [their size](Self::record_bytes_of).
-    pub fn record_bytes_by_client(&self) -> impl Iterator<Item = (&str, u64)> {
-        let mut bytes = BTreeMap::<PrincipalId, u64>::new();
-        for (owner, held) in self.topics.byte_usage().iter().chain(self.staging.byte_usage().iter()) {
-            *bytes.entry(owner).or_default() += held;
-        }
-        bytes.into_iter().map(|(owner, held)| (self.principals.name_of(owner), held))
+    /// Returns the size in bytes of the keys that a principal wrote last, with their current values.
+    pub(super) fn key_bytes_of(&self, client: &str) -> u64 {
+        self.kv.usage().bytes.held_by(self.principals.id_of(client))
     }
 
-    /// Returns an estimate of the bytes that a principal's items and records take in a checkpoint. It omits keys.
+    /// Returns the bytes that a principal's keys and their current and old values take on the disk.
+    #[must_use]
+    pub fn key_disk_bytes_of(&self, client: &str) -> u64 {
+        self.kv.disk_bytes_of(self.principals.id_of(client))
+    }
+
+    /// Returns the bytes that a principal's records and keys take on the disk.
+    #[must_use]
+    pub fn disk_bytes_of(&self, client: &str) -> u64 {
+        self.record_bytes_of(client) + self.key_disk_bytes_of(client)
+    }
+
+    /// Returns each principal that has ever written, apart from administrators.
+    pub fn clients_with_shares(&self) -> impl Iterator<Item = &str> {
+        self.principals.names().filter(|client| !self.kv.acl().is_administrator(client))
+    }
+
+    /// Returns an estimate of the bytes that a principal's items, keys and records take in a checkpoint.
     #[must_use]
     pub fn checkpoint_bytes_of(&self, client: &str) -> u64 {
         let owner = self.principals.id_of(client);
         let of_tables = self.shared_tables().map(|table| table.usage.held_by(owner) * table.item_bytes_max());
         of_tables.sum::<u64>()
             + self.producers.checkpoint_bytes_of(owner)
+            + self.kv.usage().checkpoint_bytes.held_by(owner)
             + self.record_bytes_of(client) / RECORD_BYTES_PER_CHECKPOINT_BYTE
     }
 
@@ -264,7 +275,8 @@ impl StateMachine {
         let owner = self.principals.id_of(client);
         let items = self.shared_tables().map(|table| (table.of, table.usage.held_by(owner)));
         let records = (LimitedResourceKind::RecordBytes, self.record_bytes_of(client));
-        items.chain([records]).filter(|(_, held)| *held > 0).collect()
+        let keys = (LimitedResourceKind::KeyBytes, self.key_bytes_of(client));
+        items.chain([records, keys]).filter(|(_, held)| *held > 0).collect()
     }
 
     /// Returns the usage of each shared table, of each principal's share of it, and of each quota on stored bytes.

@@ -193,7 +193,7 @@ impl FenceTable {
     }
 
     /// Returns the holder of a scope, if the scope is fenced.
-    pub(super) fn holder(&self, scope: &FenceScope) -> Option<FenceHolder> {
+    pub(crate) fn holder(&self, scope: &FenceScope) -> Option<FenceHolder> {
         self.by_scope.get(scope).copied()
     }
 

@@ -136,12 +136,6 @@ impl StateMachine {
         Ok(())
     }
 
-    /// Returns whether a producer name has a fence whose lease is alive.
-    pub(crate) fn is_producer_fence_held(&self, name: &str) -> bool {
-        let holder = self.fences.holder(&FenceScope::Producer(name.to_owned()));
-        holder.is_some_and(|holder| self.sessions.is_alive(holder.lease))
-    }
-
     /// Returns the fenced scopes that an effect writes to.
     fn fenced_scopes_written_by(&self, effect: &EntryEffect) -> Vec<&FenceScope> {
         let producer = |name: &str| {

@@ -5,6 +5,7 @@ use sequor_protocol::{ProducerId, Rejection, Response};
 
 use super::WriteOp;
 use crate::{
+    cluster::ownership::PrincipalId,
     keys::{evaluated_txn::Commit, kv::KeyWrite},
     state_machine::StateMachine,
 };
@@ -37,8 +38,11 @@ impl WriteOp for Commit {
 
     fn apply(&self, (): (), state: &mut StateMachine) -> Response {
         state.apply_commit_except_keys(self);
+        // An audit record does not count towards the quota of the principal that it names.
+        let owner = if self.is_internal() { PrincipalId::ADMINISTRATOR } else { state.entry_principal };
         state.kv.apply(
             &self.key_writes,
+            owner,
             &self.concatenated_values,
             state.entry_index,
             self.values_byte_offset,

@@ -69,7 +69,7 @@ impl WriteOp for EndSession {
 
     fn apply(&self, (): (), state: &mut StateMachine) -> Response {
         state.end_session(self.session);
-        state.kv.apply(&self.key_deletions, &[], state.entry_index, 0);
+        state.kv.apply(&self.key_deletions, state.entry_principal, &[], state.entry_index, 0);
         Response::Revoke(())
     }
 }

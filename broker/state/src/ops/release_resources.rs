@@ -4,7 +4,7 @@
 //! |---|---|
 //! | a session | it is a lease with a user's key, and holds no lock |
 //! | a staged transaction | its owner is an existing key. It then fails, and keeps its entry |
-//! | a producer name | it has used a sequence number, another principal has opened it, or a group needs it |
+//! | a producer name | it has used a sequence number, another principal has opened or fenced it, or a group needs it |
 //! | a fence | it is held, another principal has held it or may use it, or it protects an existing producer name |
 //!
 //! The log stores a [`Release`], followed by the effects that single requests would have.
@@ -18,7 +18,7 @@ use sequor_protocol::{
 use serde::{Deserialize, Serialize};
 
 use super::{ChangeStaged, EntryEffect, EvaluationResult, LoggedOp, Retire, WriteOp};
-use crate::{cluster::ownership::PrincipalId, state_machine::StateMachine};
+use crate::{cluster::ownership::PrincipalId, keys::fences::FenceHolder, state_machine::StateMachine};
 
 /// A page ends after this many items, including those of other principals.
 const SCANNED_ITEMS_MAX: usize = 4096;
@@ -144,9 +144,11 @@ impl ReleasePage {
             if !self.try_scan_item() {
                 return ReleaseCursor::Producers(producer.name.to_string());
             }
+            // The deletion of a name also removes its fence.
+            let fence = || before.fences.holder(&FenceScope::Producer(producer.name.to_string()));
             if producer.ownership.is_exclusive_to(self.owner)
                 && (includes_used || producer.next_sequence == Sequence(0))
-                && !before.is_producer_fence_held(&producer.name)
+                && fence().is_none_or(|holder| self.is_unused_by_others(before, &holder))
                 && before.check_producer_deletable(id).is_ok()
             {
                 let delete = Retire { producer: id, epoch: producer.epoch, delete: true };
@@ -163,8 +165,7 @@ impl ReleasePage {
             }
             let protects_producer =
                 matches!(scope, FenceScope::Producer(name) if before.producers.get_by_name(name).is_some());
-            if holder.ownership.is_exclusive_to(self.owner)
-                && !before.sessions.is_alive(holder.lease)
+            if self.is_unused_by_others(before, holder)
                 && !protects_producer
                 && !before.kv.acl().is_granted_to_any(&AclPermission::Fence(scope.clone()))
             {
@@ -175,6 +176,11 @@ impl ReleasePage {
             }
         }
         None
+    }
+
+    /// Returns whether a fence is not held, and only the revoked principal has ever held it.
+    fn is_unused_by_others(&self, before: &StateMachine, fence: &FenceHolder) -> bool {
+        fence.ownership.is_exclusive_to(self.owner) && !before.sessions.is_alive(fence.lease)
     }
 
     /// Counts an item, or returns `false` if the page is full.

@@ -351,25 +351,6 @@ impl PackedMap {
         })
     }
 
-    /// Returns the size in bytes of the blocks that can hold keys from `from` up to, but not including, `until`.
-    pub(crate) fn block_bytes_in_range(&self, from: &[u8], until: Option<&[u8]>) -> usize {
-        self.blocks_in_range(from, until).map(|(_, block)| block.len()).sum()
-    }
-
-    /// Like [`PackedMap::range`], but visits only each `stride`-th block.
-    pub(crate) fn sample_range<'a>(
-        &'a self,
-        from: &'a [u8],
-        until: Option<&'a [u8]>,
-        stride: usize,
-    ) -> impl Iterator<Item = KeyBlockEntry<'a>> {
-        self.blocks_in_range(from, until).step_by(stride).flat_map(move |(_, block)| {
-            let block = KeyBlock::new(block);
-            let (begin, end) = block.index_range(from, until);
-            (begin..end).map(move |at| block.entry(at))
-        })
-    }
-
     /// Returns all blocks for a checkpoint, without copying them.
     pub(crate) fn blocks(&self) -> impl Iterator<Item = Bytes> {
         self.blocks.values().map(|block| Bytes::from_owner(block.clone()))

@@ -1,4 +1,4 @@
-//! The form in which ACLs and quotas compare reserved keys.
+//! The form in which ACLs compare reserved keys.
 //!
 //! A rule covers an object's keys of all kinds, which are not adjacent and which the brokers do not know. With the kind
 //! left empty, those keys form one range.
@@ -32,21 +32,19 @@ fn prefix_through_next_zero(key: &[u8], start: usize) -> Option<&[u8]> {
 }
 
 /// Returns the first key after all keys with `prefix`, which must end with a zero byte.
-#[must_use]
-pub fn prefix_end(prefix: &[u8]) -> Vec<u8> {
+fn prefix_end(prefix: &[u8]) -> Vec<u8> {
     [&prefix[..prefix.len() - 1], b"\x01"].concat()
 }
 
 /// Returns a reserved key with an empty kind. Returns any other key unchanged.
-#[must_use]
-pub fn key_without_kind(key: &[u8]) -> Cow<'_, [u8]> {
+fn key_without_kind(key: &[u8]) -> Cow<'_, [u8]> {
     match namespace_prefix(key).zip(kind_prefix(key)) {
         Some((namespace, kind)) => [namespace, b"\0", &key[kind.len()..]].concat().into(),
         None => key.into(),
     }
 }
 
-/// Returns a range that contains [`key_without_kind`] of each of `keys`, or `None` unless all of them are in one
+/// Returns a range that contains each of `keys` with an empty kind, or `None` unless all of them are in one
 /// namespace.
 #[must_use]
 pub fn range_without_kind(keys: &KeyRange) -> Option<KeyRange> {

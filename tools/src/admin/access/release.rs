@@ -69,6 +69,7 @@ fn describe_kept(of: LimitedResourceKind, producers: UsedProducers) -> &'static 
         LimitedResourceKind::ProducerFences => "stay with their producer names",
         LimitedResourceKind::Transactions => "have failed, and end when their keys are deleted",
         LimitedResourceKind::IdempotencyKeys => "expire within 20 minutes",
+        LimitedResourceKind::KeyBytes => "stay until `sequor kv del` or their object's command removes them",
         _ => "stay until `sequor topic delete`, a trim or the retention removes them",
     }
 }

@@ -9,7 +9,7 @@ use super::{KvView, encoded_deletion_bytes_max, lease_index_key, version_encodin
 use crate::cluster::acl::AclTable;
 
 impl KvView {
-    /// Recomputes the lease index, the ACL, the quota usage and the hashes. Asserts that each key has one state.
+    /// Recomputes the lease index, the ACL, the usage and the hashes. Asserts that each key has one state.
     pub(crate) fn check_invariants(&self) {
         assert!(self.oldest_progress_revision() <= self.revision, "the newest revision is not compacted");
         self.history.check_invariants();
@@ -42,7 +42,7 @@ impl KvView {
         let acl = AclTable::from_rule_keys(self.iter_live_of_kind(kinds::ACL_RULE).map(|(key, _)| key));
         assert_eq!(*self.acl, acl, "the ACL table");
         let recomputed = self.with_recomputed_hash_and_sizes();
-        assert_eq!(self.quota_usage, recomputed.quota_usage, "the usage of the key quotas");
+        assert_eq!(self.usage, recomputed.usage, "the size of the keys by owner");
         assert_eq!(self.state_hash, recomputed.state_hash, "the hash of the keys");
     }
 }

@@ -21,10 +21,9 @@ mod append_only_list;
 mod bulk_deletion;
 mod history_limits;
 mod invariants;
+mod key_usage;
 mod key_write;
 pub(crate) mod merge_iter;
-mod quota_usage;
-mod size_estimate;
 #[cfg(test)]
 mod tests;
 pub mod version_encoding;
@@ -44,17 +43,20 @@ use sequor_wal::Index;
 use serde::{Deserialize, Serialize};
 
 pub(crate) use self::history_limits::is_progress_key;
+pub use self::key_write::KeyWrite;
 use self::{
     bulk_deletion::BulkDeletion,
     history_limits::HISTORY_BYTES,
+    key_usage::KeyUsage,
     merge_iter::{KeyIter, MergeIter},
-    quota_usage::QuotaUsage,
     version_encoding::{KeyVersion, StoredValueRef, ValueLocation, VersionChain},
     version_history::{HistoryCheckpoint, VersionHistory},
 };
-pub use self::{key_write::KeyWrite, size_estimate::KeySizeEstimate};
 use crate::{
-    cluster::acl::AclTable, packed_map::PackedMap, shared_block::CheckpointBlocks, state_hash::StateHash,
+    cluster::{acl::AclTable, ownership::PrincipalId},
+    packed_map::PackedMap,
+    shared_block::CheckpointBlocks,
+    state_hash::StateHash,
 };
 
 /// Default retention of old versions, in milliseconds of log time.
@@ -96,8 +98,8 @@ pub struct KvView {
     revisions_by_log_time: OrdMap<u64, Revision>,
     /// The ACL table, derived from the rule keys.
     acl: Arc<AclTable>,
-    /// The size of the keys that principals with a key size quota may write.
-    quota_usage: QuotaUsage,
+    /// The size of the keys in `live_keys` and `bulk_deletions`.
+    usage: KeyUsage,
     state_hash: StateHash,
 }
 
@@ -137,7 +139,7 @@ impl Default for KvView {
             history_retention_ms: HISTORY_MS,
             revisions_by_log_time: OrdMap::new(),
             acl: Arc::default(),
-            quota_usage: QuotaUsage::default(),
+            usage: KeyUsage::default(),
             state_hash: StateHash::default(),
         }
     }
@@ -389,9 +391,16 @@ impl KvView {
         live.map_or((self.revision.plus(1), 1), |live| (live.create_revision, live.version + 1))
     }
 
-    /// Applies the writes of a transaction. `values` holds the concatenated values, which start at byte `at` in the
-    /// data of the entry `index`.
-    pub fn apply(&mut self, written: &[KeyWrite], values: &[u8], index: Index, at: usize) {
+    /// Applies the writes of a transaction by `owner`. `values` holds the concatenated values, which start at byte `at`
+    /// in the data of the entry `index`.
+    pub(crate) fn apply(
+        &mut self,
+        written: &[KeyWrite],
+        owner: PrincipalId,
+        values: &[u8],
+        index: Index,
+        at: usize,
+    ) {
         if written.is_empty() {
             return;
         }
@@ -414,6 +423,7 @@ impl KvView {
                         version: *version,
                         value,
                         lease,
+                        owner,
                         older_versions: VersionChain::default(),
                     };
                     changes.push((key.clone(), Some(version)));
@@ -465,23 +475,17 @@ impl KvView {
     fn rebuild_acl(&mut self) {
         self.acl =
             Arc::new(AclTable::from_rule_keys(self.iter_live_of_kind(kinds::ACL_RULE).map(|(key, _)| key)));
-        self.quota_usage = QuotaUsage::compute(
-            self.acl.key_size_quotas().map(|(_, keys, _)| keys),
-            &self.live_keys,
-            &self.quota_usage,
-        );
     }
 
-    /// Returns the total size in bytes of the keys and values in the given ranges, which must be the writable ranges of
-    /// a principal with a key size quota.
-    pub fn quota_bytes_used(&self, writable_keys: &KeyRanges) -> u64 {
-        self.quota_usage.bytes_in(writable_keys)
+    /// Returns the size of the current keys, and of those whose bulk deletion is pending.
+    pub(crate) fn usage(&self) -> &KeyUsage {
+        &self.usage
     }
 
-    /// Returns the approximate size of the keys that a principal may write. Visits each of their blocks.
-    #[must_use]
-    pub fn estimate_writable_keys(&self, client: &str) -> KeySizeEstimate {
-        KeySizeEstimate::of_ranges(&self.live_keys, self.acl.writable_keys(client))
+    /// Returns the size in bytes of a principal's keys with their values, including the old ones that are not freed.
+    pub(crate) fn disk_bytes_of(&self, owner: PrincipalId) -> u64 {
+        let old_values = self.histories().map(|(history, ..)| history.value_bytes_of(owner));
+        self.usage.bytes.held_by(owner) + old_values.iter().sum::<u64>()
     }
 
     /// Returns the ACL table, which is derived from the rule keys.
@@ -502,7 +506,7 @@ impl KvView {
                 Some(before) => {
                     let before = KeyVersion::decode(&before);
                     self.state_hash -= before.state_hash(&key);
-                    self.quota_usage.subtract(&key, &before);
+                    self.usage.subtract(&key, &before);
                     self.detach_from_lease(&key, before.lease);
                     match version {
                         Some(_) => self.history_of_mut(&key).push((&key, before), revision, false),
@@ -521,7 +525,7 @@ impl KvView {
             let version = version.map(|version| KeyVersion { older_versions, ..version });
             if let Some(version) = &version {
                 self.state_hash += version.state_hash(&key);
-                self.quota_usage.add(&key, version);
+                self.usage.add(&key, version);
                 self.attach_to_lease(&key, version.lease);
             }
             live.push((key, version.map(|version| version.encode())));
@@ -535,7 +539,6 @@ impl KvView {
     fn bulk_delete(&mut self, from: &[u8], until: Option<&[u8]>) {
         let keys = self.live_keys.take_range(from, until);
         if keys.len() > 0 {
-            self.quota_usage.subtract_all(&keys);
             let deletion = BulkDeletion::new(self.revision, keys);
             self.state_hash += deletion.state_hash();
             self.bulk_deletions.push_back(deletion);
@@ -588,6 +591,7 @@ impl KvView {
 
     fn release_bulk_deleted(&mut self, key: &[u8], version: KeyVersion<'_>) {
         self.state_hash -= version.state_hash(key);
+        self.usage.subtract(key, &version);
         self.detach_from_lease(key, version.lease);
     }
 
@@ -795,23 +799,17 @@ impl KvView {
     /// Returns a copy of the view whose hash and sizes are recomputed from its keys.
     fn with_recomputed_hash_and_sizes(&self) -> Self {
         let mut state_hash = StateHash::default();
-        for entry in self.live_keys.range(&[], None) {
-            state_hash += KeyVersion::decode(entry.content).state_hash(&entry.key());
-        }
+        self.bulk_deletions.iter().for_each(|deletion| state_hash += deletion.state_hash());
 
-        for deletion in &self.bulk_deletions {
-            state_hash += deletion.state_hash();
-            for entry in deletion.remaining_keys.range(&[], None) {
-                state_hash += KeyVersion::decode(entry.content).state_hash(&entry.key());
-            }
+        let mut usage = KeyUsage::default();
+        let all = self.bulk_deletions.iter().map(|it| &it.remaining_keys).chain([&self.live_keys]);
+        for entry in all.flat_map(|keys| keys.range(&[], None)) {
+            let key = entry.key();
+            let version = KeyVersion::decode(entry.content);
+            state_hash += version.state_hash(&key);
+            usage.add(&key, &version);
         }
-
-        let sizes = QuotaUsage::compute(
-            self.acl.key_size_quotas().map(|(_, keys, _)| keys),
-            &self.live_keys,
-            &QuotaUsage::default(),
-        );
-        Self { state_hash, quota_usage: sizes, ..self.clone() }
+        Self { state_hash, usage, ..self.clone() }
     }
 
     /// Restores the view from a checkpoint. Returns `None` if the blocks do not have the recorded lengths.

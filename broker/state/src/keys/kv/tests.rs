@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 
 use proptest::prelude::*;
-use sequor_protocol::AclRule;
 
 use super::*;
 
@@ -20,8 +19,6 @@ enum TestAction {
     /// Applies this many entries that change no key.
     Idle(usize),
     Compact,
-    /// Gives one client a quota on a key prefix, and another client a quota on a longer prefix inside it.
-    SetQuota(u32),
 }
 
 fn actions() -> impl Strategy<Value = Vec<TestAction>> {
@@ -31,7 +28,6 @@ fn actions() -> impl Strategy<Value = Vec<TestAction>> {
         3 => prop::collection::vec((key.clone(), key), 1..4).prop_map(TestAction::Delete),
         2 => (1..12usize).prop_map(TestAction::Idle),
         1 => Just(TestAction::Compact),
-        2 => (0..40u32).prop_map(TestAction::SetQuota),
     ];
     prop::collection::vec(step, 1..14)
 }
@@ -49,8 +45,8 @@ fn assert_matches_model(kv: &KvView, model: &RevisionModel) {
     let StateHash(tally) = kv.state_hash;
     let rebuilt = kv.with_recomputed_hash_and_sizes();
     assert_eq!(tally, rebuilt.state_hash.0, "the incremental hash matches the recomputed hash");
-    assert_eq!(kv.history.state_hash(), kv.history.with_recomputed_hash().state_hash());
-    assert_eq!(kv.quota_usage, rebuilt.quota_usage, "the incremental sizes match the recomputed sizes");
+    kv.history.check_invariants();
+    assert_eq!(kv.usage, rebuilt.usage, "the incremental sizes match the recomputed sizes");
 
     let from = key(700);
     let until = key(3100);
@@ -105,17 +101,6 @@ proptest! {
                     let (created, version) = kv.next_version(&key);
                     KeyWrite::Put { key, bytes: number % 7, created, version, lease: None }
                 }).collect(),
-                TestAction::SetQuota(number) => {
-                    let all = format!("write keys:key/{number:02}");
-                    let below = format!("write keys:key/{number:02}7");
-                    let rules = [("a", &all[..]), ("a", "limit keys:1B"), ("b", &below), ("b", "limit keys:1B")];
-                    rules.into_iter().map(|(client, rule)| {
-                        let key = rule.parse::<AclRule>().unwrap().storage_key(client);
-                        now.insert(key.clone(), next);
-                        let (created, version) = kv.next_version(&key);
-                        KeyWrite::Put { key, bytes: 0, created, version, lease: None }
-                    }).collect()
-                }
                 TestAction::Delete(ranges) => ranges.into_iter().map(|(from, until)| {
                     let keys = KeyRange::between(key(from), key(until));
                     now.retain(|key, _| !keys.contains(key));
@@ -132,7 +117,7 @@ proptest! {
                     continue;
                 }
             };
-            kv.apply(&written, &[0; 7 * 3000], index, 0);
+            kv.apply(&written, PrincipalId(index % 3), &[0; 7 * 3000], index, 0);
             model.insert(kv.revision.0, now);
             assert_matches_model(&kv, &model);
             let (image, blocks) = kv.to_checkpoint();
@@ -157,7 +142,7 @@ fn hot_key_is_readable_at_every_revision() {
             let (created, version) = kv.next_version(&key);
             KeyWrite::Put { key: key.clone(), bytes: 0, created, version, lease: None }
         };
-        kv.apply(&[written], &[], 1, 0);
+        kv.apply(&[written], PrincipalId::ADMINISTRATOR, &[], 1, 0);
     }
 
     for oldest in [1, 4_000] {
@@ -187,7 +172,7 @@ fn compaction_frees_versions_as_fast_as_they_are_written() {
             KeyWrite::Put { key, bytes: 0, created, version, lease: None }
         });
         let written: Vec<_> = written.collect();
-        kv.apply(&written, &[], 1, 0);
+        kv.apply(&written, PrincipalId::ADMINISTRATOR, &[], 1, 0);
         kv.compact(Revision(kv.revision.0.saturating_sub(10)));
     }
     assert!(kv.old_version_count() < 15_000, "{} old versions", kv.old_version_count());
@@ -202,10 +187,16 @@ fn bulk_deleted_key_keeps_its_history() {
             KeyWrite::Put { key, bytes: 0, created, version, lease: Some(ProducerId(7)) }
         });
         let written: Vec<_> = keys.collect();
-        kv.apply(&written, &[], 1, 0);
+        kv.apply(&written, PrincipalId::ADMINISTRATOR, &[], 1, 0);
     };
     put(&mut kv);
-    kv.apply(&[KeyWrite::Delete { keys: KeyRange::prefix("key/"), count: 2000 }], &[], 2, 0);
+    kv.apply(
+        &[KeyWrite::Delete { keys: KeyRange::prefix("key/"), count: 2000 }],
+        PrincipalId::ADMINISTRATOR,
+        &[],
+        2,
+        0,
+    );
     assert_eq!(kv.lease_keys(ProducerId(7), &[]).count(), 0);
 
     put(&mut kv);

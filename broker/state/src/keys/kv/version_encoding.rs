@@ -10,7 +10,7 @@ use sequor_protocol::{ProducerId, Rejection, Revision};
 use sequor_wal::Index;
 use serde::{Deserialize, Serialize};
 
-use crate::state_hash::StateHash;
+use crate::{cluster::ownership::PrincipalId, state_hash::StateHash};
 
 /// Maximum size of an inline value in bytes. Every counter fits, so the leader never reads the log to add to one.
 pub(super) const INLINE_BYTES_MAX: usize = 20;
@@ -30,6 +30,8 @@ pub struct KeyVersion<'a> {
     pub value: StoredValueRef<'a>,
     /// The lease that the key is attached to.
     pub(crate) lease: Option<ProducerId>,
+    /// The principal that wrote this version.
+    pub(super) owner: PrincipalId,
     /// Links to the older versions of the key.
     pub(super) older_versions: VersionChain,
 }
@@ -174,24 +176,27 @@ impl<'a> KeyVersion<'a> {
             .older_versions
             .encode_into(postcard::to_extend(&content, out).expect("a version always serializes"));
         // Most keys have no lease, so an absent lease takes no bytes.
-        match self.lease {
-            Some(lease) => postcard::to_extend(&lease, out).expect("an integer always serializes"),
-            None => out,
-        }
+        let encoded = match self.lease {
+            Some(lease) => postcard::to_extend(&(self.owner, lease), out),
+            None => postcard::to_extend(&self.owner, out),
+        };
+        encoded.expect("integers always serialize")
     }
 
     pub(super) fn decode(content: &'a [u8]) -> Self {
         let content = postcard::take_from_bytes::<(u64, u64, u64, StoredValueRef<'a>)>(content);
         let ((modified, age, version, value), rest) = content.expect("blocks contain only encoded versions");
         let (trail, rest) = VersionChain::decode(rest);
-        let lease = (!rest.is_empty())
-            .then(|| postcard::from_bytes(rest).expect("only the lease follows the version chain"));
+        let (owner, rest) = postcard::take_from_bytes(rest).expect("the owner follows the version chain");
+        let lease =
+            (!rest.is_empty()).then(|| postcard::from_bytes(rest).expect("only the lease follows the owner"));
         Self {
             create_revision: Revision(modified - age),
             mod_revision: Revision(modified),
             version,
             value,
             lease,
+            owner,
             older_versions: trail,
         }
     }
@@ -205,6 +210,14 @@ impl<'a> KeyVersion<'a> {
     pub(super) fn state_hash_with_key(&self, StateHash(key): StateHash) -> StateHash {
         let value = u64::from(self.value.checksum()) << 32 | self.value.value_bytes() as u64;
         let lease = self.lease.unwrap_or_default().0;
-        StateHash::of_numbers([key, self.create_revision.0, self.mod_revision.0, self.version, value, lease])
+        StateHash::of_numbers([
+            key,
+            self.create_revision.0,
+            self.mod_revision.0,
+            self.version,
+            value,
+            lease,
+            self.owner.0,
+        ])
     }
 }

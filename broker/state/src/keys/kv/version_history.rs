@@ -19,7 +19,12 @@ use super::{
     append_only_list::PackedList,
     version_encoding::{ENCODED_BYTES, INLINE_BYTES_MAX, KeyVersion, ValueLocation, VersionChain},
 };
-use crate::{packed_map::PackedMap, shared_block::CheckpointBlocks, state_hash::StateHash};
+use crate::{
+    cluster::ownership::{PrincipalId, UsageByOwner},
+    packed_map::PackedMap,
+    shared_block::CheckpointBlocks,
+    state_hash::StateHash,
+};
 
 /// Every `STRIDE`-th version of a key, starting with the first, is a *milestone*: a node of the skip list over the
 /// key's versions. Only milestones are targets of jump pointers, because computing their own jump pointers is more
@@ -87,6 +92,10 @@ impl<'a> OldVersion<'a> {
         (ENCODED_BYTES + self.version.value.value_bytes().min(INLINE_BYTES_MAX) + key_bytes) as u64
     }
 
+    fn value_bytes(&self) -> u64 {
+        self.version.value.value_bytes() as u64
+    }
+
     fn state_hash(&self) -> StateHash {
         let key = match self.end_reason {
             VersionEndReason::Replaced(hash) => StateHash(u64::from_le_bytes(hash)),
@@ -111,6 +120,8 @@ pub(super) struct VersionHistory {
     state_hash: StateHash,
     /// The sum of the sizes of `versions`.
     size_bytes: u64,
+    /// The size of their values in bytes.
+    value_bytes: UsageByOwner,
 }
 
 /// The metadata of a history in a checkpoint. The vectors hold the lengths of its blocks in bytes.
@@ -126,6 +137,11 @@ impl VersionHistory {
     /// Returns the bytes that count towards the size limit.
     pub(super) fn size_bytes(&self) -> u64 {
         self.size_bytes
+    }
+
+    /// Returns the size in bytes of the values that a principal wrote.
+    pub(super) fn value_bytes_of(&self, owner: PrincipalId) -> u64 {
+        self.value_bytes.held_by(owner)
     }
 
     /// Returns the oldest revision that may stay readable, for the history to shrink to `bytes_max` bytes or by
@@ -175,6 +191,7 @@ impl VersionHistory {
         let old = OldVersion { version, end_revision: until, end_reason };
         self.state_hash += old.state_hash();
         self.size_bytes += old.size_bytes();
+        self.value_bytes.add(version.owner, old.value_bytes());
 
         let len = version.older_versions.len + 1;
         let newest_id = self.versions.push(&old.encode());
@@ -271,12 +288,13 @@ impl VersionHistory {
         let compacted = versions.take_while(|(_, old)| old.end_revision < oldest).map(|(id, old)| {
             let key =
                 if let VersionEndReason::Deleted(key) = old.end_reason { Some(key.to_vec()) } else { None };
-            (id, old.state_hash(), old.size_bytes(), key)
+            self.state_hash -= old.state_hash();
+            self.size_bytes -= old.size_bytes();
+            self.value_bytes.subtract(old.version.owner, old.value_bytes());
+            (id, key)
         });
 
-        for (id, state_hash, size_bytes, key) in compacted.collect::<Vec<_>>() {
-            self.state_hash -= state_hash;
-            self.size_bytes -= size_bytes;
+        for (id, key) in compacted.collect::<Vec<_>>() {
             self.versions.trim_before(id + 1);
             if let Some(key) =
                 key.filter(|key| self.deleted_key_chain(key).is_some_and(|chain| chain.newest_id == id))
@@ -292,16 +310,18 @@ impl VersionHistory {
         *self = Self { versions: self.versions.clone(), ..Self::default() };
     }
 
-    /// Returns a copy whose hash and size are recomputed from all items.
+    /// Returns a copy whose hash and sizes are recomputed from all items.
     pub(super) fn with_recomputed_hash(&self) -> Self {
         let mut state_hash = StateHash::default();
         let mut size_bytes = 0;
+        let mut value_bytes = UsageByOwner::default();
         for old in self.iter() {
             state_hash += old.state_hash();
             size_bytes += old.size_bytes();
+            value_bytes.add(old.version.owner, old.value_bytes());
         }
         self.deleted_keys(&[], None).for_each(|(key, chain)| state_hash += hash_deleted_key(&key, chain));
-        Self { state_hash, size_bytes, ..self.clone() }
+        Self { state_hash, size_bytes, value_bytes, ..self.clone() }
     }
 
     /// Returns the metadata for a checkpoint. `add_blocks` stores blocks, and returns their lengths.
@@ -334,6 +354,7 @@ impl VersionHistory {
         assert_eq!(self.len(), self.versions.iter().count(), "the number of old versions");
         let recomputed = self.with_recomputed_hash();
         assert_eq!(self.size_bytes, recomputed.size_bytes, "the size of the old versions");
+        assert_eq!(self.value_bytes, recomputed.value_bytes, "the size of the old values by owner");
         assert_eq!(self.state_hash, recomputed.state_hash, "the hash of the old versions");
         for (key, chain) in self.deleted_keys(&[], None) {
             let reason = self.get(chain.newest_id).map(|last| last.end_reason);
@@ -373,6 +394,7 @@ mod tests {
                 version: revision,
                 value,
                 lease: None,
+                owner: PrincipalId::ADMINISTRATOR,
                 older_versions,
             };
             older_versions = history.push((b"key", version), Revision(revision + 1), false);
