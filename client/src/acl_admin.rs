@@ -13,10 +13,9 @@ use crate::{
     error::CallError,
     keys::kv::KvError,
     protocol::{
-        ADMINISTRATOR, AclRule, AuditEntry, Compare, CompareOp, FenceScope, KeyRange, Op, RangeQuery,
-        stored::kinds,
+        ADMINISTRATOR, AclRule, AuditEntry, Compare, CompareOp, FenceScope, KeyRange, LimitedResourceKind,
+        Op, RangeQuery, ReleaseCursor, ReleaseRequest, stored::kinds,
     },
-    protocol::{LimitedResourceKind, ReleaseCursor, ReleaseRequest},
     stored::{DecodeError, Listing, StoredValue as _},
 };
 

@@ -28,12 +28,13 @@ fn implies(granted: &str, wanted: &str) -> bool {
 const ACK: [&str; 4] = ["--", "sed", "-u", r#"s/^{"offset":\([0-9]*\),.*/{"ack":\1}/"#];
 
 /// For each kind of ACL rule, a command that needs it.
-const COMMANDS: [(&str, &[&str]); 21] = [
+const COMMANDS: [(&str, &[&str]); 22] = [
     ("append log", &["append", "line"]),
     ("append producer:billing/*", &["append", "--producer", "billing/1", "line"]),
     ("read log", &["tail", "--from", "start", "-n", "1"]),
     ("manage topic:orders", &["topic", "create", "orders", "--retention", "forever"]),
     ("append topic:orders", &["append", "--topic", "orders", "line"]),
+    ("manage topic:orders", &["topic", "trim", "orders", "--before", "1"]),
     ("read state", &["topic", "list"]),
     ("write keys:invoices/", &["kv", "put", "invoices/1", "open"]),
     ("read keys:invoices/", &["kv", "get", "invoices/1"]),
@@ -247,6 +248,31 @@ fn denied_consumer_stores_no_group() {
         assert_eq!(exit_code_as(&cluster, "bob", &[&["consumer", "run", "h"], flags, &ACK].concat()), 6);
     }
     assert_eq!(cluster.run_ok(&["consumer", "list", "-o", "json"]), b"");
+}
+
+#[test]
+fn denied_change_of_an_object_advises_a_rule_that_suffices() {
+    let cluster = cluster_with_bob("lock other");
+    cluster.run_ok(&["ids", "create", "n"]);
+    assert_eq!(cluster.run_with_input(&["append"], b"1\n").0, 0);
+    cluster.run_ok(&[&["consumer", "run", "g", "--until-end"][..], &ACK].concat());
+    for (command, rule) in [
+        ("cron add c @daily -- true", "manage cron c"),
+        ("cron add c @hourly --replace -- true", "manage cron c"),
+        ("cron pause c", "manage cron c"),
+        ("cron resume c", "manage cron c"),
+        ("cron remove c", "manage cron c"),
+        ("ids alter n --max 99", "manage ids n"),
+        ("ids delete n --yes", "manage ids n"),
+        ("consumer delete g --yes", "manage group g"),
+    ] {
+        let args: Vec<_> = command.split(' ').collect();
+        let stderr = String::from_utf8(run_as(&cluster, "bob", &args).stderr).unwrap();
+        assert!(stderr.contains(&format!("`sequor access grant bob '{rule}'`")), "{command}: {stderr}");
+        cluster.run_ok(&["access", "grant", "bob", rule]);
+        assert_eq!(exit_code_as(&cluster, "bob", &args), 0, "{command}");
+        cluster.run_ok(&["access", "revoke", "bob", rule]);
+    }
 }
 
 #[test]

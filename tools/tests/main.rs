@@ -81,13 +81,13 @@ const SECOND_TIER: &[&str] = &[
     "reboot_lock",
     "restored_clusters",
     "rotate",
-    "undecodable_values",
     "run_once",
     "stalled_stdout",
     "supervisor",
     "systemd_service",
     "top",
     "transactions",
+    "undecodable_values",
     "zombie_lock_holders",
 ];
 

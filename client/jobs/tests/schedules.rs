@@ -326,8 +326,6 @@ fn abandoned_run_is_interrupted_without_waiting_for_the_lease() {
     });
 }
 
-/// A schedule cannot be removed during a run, because removing and re-adding it would lose the state that prevents
-/// overlapping runs.
 #[test]
 fn claim_without_a_lease_does_not_block_the_removal() {
     simulate(1, 1, |cluster| async move {
@@ -343,6 +341,32 @@ fn claim_without_a_lease_does_not_block_the_removal() {
     });
 }
 
+#[test]
+fn removal_deletes_the_keys_of_unknown_kinds_under_its_name() {
+    simulate(1, 1, |cluster| async move {
+        let client = cluster.client().await.unwrap();
+        let schedules = ScheduleClient::new(&client);
+        let sync = schedule("sync", "* * * * *", "UTC", MissedRunPolicy::All, OverlappingRunPolicy::Wait);
+        schedules.replace("sync", sync, START_MS).await.unwrap();
+        let own = ["\0cron\0unknown\0sync\0a", "\0cron\0unknown\0sync\0b", "\0cron\0NOT VALID\0sync\0"];
+        let without_schedule = "\0cron\0unknown\0sync2\0";
+        for key in own.into_iter().chain([without_schedule]) {
+            client.kv().put(key, "").await.unwrap();
+        }
+
+        schedules.remove("sync").await.unwrap();
+        for key in own {
+            assert_eq!(client.kv().get(key).await.unwrap(), None);
+        }
+        assert!(client.kv().get(without_schedule).await.unwrap().is_some());
+
+        assert!(matches!(schedules.remove("sync2").await, Err(ScheduleError::NotFound(_))));
+        assert_eq!(client.kv().get(without_schedule).await.unwrap(), None);
+    });
+}
+
+/// A schedule cannot be removed during a run, because removing and re-adding it would lose the state that prevents
+/// overlapping runs.
 #[test]
 fn schedule_can_be_replaced_but_not_removed_during_a_run() {
     simulate(1, 1, |cluster| async move {

@@ -322,7 +322,7 @@ impl Groups<'_> {
             Err(KvError::Decode(_)) if self.is_partition_name(group).await? => return Ok(false),
             Err(KvError::Decode(_)) => self.undecodable_group_with_partitions(group).await?,
             Ok(stored) if stored.is_empty() => self.incomplete_group(group).await?,
-            stored => stored?,
+            stored => stored.map_err(KvError::with_manage_rule)?,
         };
         if stored.iter().any(|stored| stored.name == group && stored.parent_or_own_name() != group) {
             return Ok(false);
@@ -341,8 +341,8 @@ impl Groups<'_> {
             }
         }
 
-        // A denied deletion must keep the fences, so each is removed only after the brokers have checked `manage
-        // group`.
+        // A denied deletion must keep the fences, so each is removed only after the brokers have checked
+        // `manage group`.
         let mut fences_without_producer = Vec::new();
         for group in &all {
             let fence = FenceScope::Producer(group.output_producer_name());

@@ -152,6 +152,7 @@ impl IdSequence {
             if state.exists() { self.configure(state, options).map(Some) } else { Err(self.not_found()) }
         })
         .await
+        .map_err(with_manage_rule)
     }
 
     /// Deletes the sequence with its reservations and idempotency keys. The high-water mark and the maximum remain, so
@@ -168,7 +169,7 @@ impl IdSequence {
         let undecodable_key = match self.delete_decodable().await {
             Err(IdSequenceError::Kv(KvError::Decode(error))) => error.key,
             Err(IdSequenceError::CorruptCounter { key }) => key,
-            result => return result,
+            result => return result.map_err(with_manage_rule),
         };
         Box::pin(self.delete_undecodable(!RECOVERY_STATE.contains(&undecodable_key))).await
     }
@@ -346,4 +347,8 @@ impl IdSequence {
             backoff.sleep_after_conflict().await?;
         }
     }
+}
+
+fn with_manage_rule(error: IdSequenceError) -> IdSequenceError {
+    if let IdSequenceError::Kv(error) = error { error.with_manage_rule().into() } else { error }
 }

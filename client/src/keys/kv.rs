@@ -32,10 +32,10 @@ use crate::{
     keys::{watch::Watcher, write_session::SessionKind},
     network::driver_commands::DriverCommand,
     protocol::{
-        Compare, CompareOp, FailedCompare, GetEndRequest, Instance, KeepAliveRequest, KeyRange, KeyValue,
-        LimitedResourceKind, Offset, OffsetSpec, Op, OpResult, RangeQuery, RangeRequest, RangeResult,
-        ReadConsistency, Rejection, Response, RetainRequest, Revision, SessionPurpose, TransactionResult,
-        WatchQuery,
+        AclRule, Compare, CompareOp, FailedCompare, GetEndRequest, Instance, KeepAliveRequest, KeyRange,
+        KeyValue, LimitedResourceKind, Offset, OffsetSpec, Op, OpResult, RangeQuery, RangeRequest,
+        RangeResult, ReadConsistency, Rejection, Response, RetainRequest, Revision, SessionPurpose,
+        TransactionResult, WatchQuery,
     },
     stored::DecodeError,
 };
@@ -171,6 +171,21 @@ impl KvError {
             | Self::Write(AppendError::Failed(NotAppliedError::Rejected(rejection))) => Some(rejection),
             _ => None,
         }
+    }
+
+    /// Replaces a missing rule `NAMESPACE NAME` with `manage NAMESPACE NAME`. A call that manages an object reads it
+    /// first, so the brokers name a rule that does not suffice for the call.
+    #[must_use]
+    #[doc(hidden)]
+    pub fn with_manage_rule(mut self) -> Self {
+        if let Self::Read(CallError::Rejected(rejection))
+        | Self::Write(AppendError::Failed(NotAppliedError::Rejected(rejection))) = &mut self
+            && let Rejection::PermissionDenied { missing_rule, .. } = rejection
+            && let Ok(AclRule::Use { namespace, names }) = missing_rule.parse()
+        {
+            *missing_rule = AclRule::Manage { namespace, names }.to_string();
+        }
+        self
     }
 }
 

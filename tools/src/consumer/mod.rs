@@ -452,7 +452,8 @@ async fn delete_group(client: &Client, group: &str) -> Result<(), CliError> {
         // An incomplete group has no partitions, but can be deleted.
         Ok(stored) if stored.is_empty() => Err(no_such_group(group)),
         stored => {
-            if stored?.iter().any(|it| it.name == group && it.parent_or_own_name() != group) {
+            let stored = stored.map_err(KvError::with_manage_rule)?;
+            if stored.iter().any(|it| it.name == group && it.parent_or_own_name() != group) {
                 return Err(partition_not_deleted(group));
             }
             check_no_kafka_member(&client.groups().lags_of(group).await?)?;

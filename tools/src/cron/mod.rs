@@ -286,8 +286,8 @@ async fn add_schedule(args: AddArgs, client: &Client) -> Result<(), CliError> {
     if !sequor_cli_common::schedules::pending_runs::has_worker(client).await? {
         cluster_wait_notice::print_wait_notice(
             "no worker is running, so the schedule will not run. Start one on each machine that may run commands: \
-             `sequor cron run --allow FILE`, where the file lists the allowed commands, or `sequor cron run \
-             --allow-any`",
+             `sequor cron run --allow FILE`, where the file has lines of the form `SCHEDULE: COMMAND`, or `sequor \
+             cron run --allow-any`",
         );
     }
     Ok(())

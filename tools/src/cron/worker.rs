@@ -75,7 +75,7 @@ pub(super) struct RunArgs {
     #[arg(long, conflicts_with = "allow")]
     allow_any: bool,
 
-    /// Context file that the commands get in SEQUOR_CONTEXT. Without it, they have no access to the cluster.
+    /// Context file that the commands get in SEQUOR_CONTEXT. Without it, they get none.
     #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath, value_parser = parse_command_context)]
     command_context: Option<String>,
 

@@ -10,7 +10,7 @@ use std::ops::Range;
 use bytes::Bytes;
 use sequor_client::{
     Compare, CompareOp, KeyRange, KeyValue, Kv, Op, Transaction,
-    protocol::{ClusterId, Revision},
+    protocol::{ClusterId, Revision, any_kind},
     stored::{DecodeError, KeyKind, Namespace},
 };
 
@@ -56,6 +56,13 @@ pub(super) fn run_key_range(kind: KeyKind, name: &str, fire_times_ms: Range<i64>
 /// Returns the keys of one schedule, or of all.
 pub(super) fn schedule_key_range(kind: KeyKind, name: Option<&str>) -> KeyRange {
     name.map_or(kind.all_keys(), |name| kind.range_for_name(name))
+}
+
+/// Returns a key without its suffix, if it belongs to the schedule `name`. The kind need not be known or valid.
+pub(super) fn prefix_through_name(key: &Bytes, name: &str) -> Option<Bytes> {
+    let after_kind = &key[any_kind::kind_prefix(key)?.len()..];
+    let suffix = after_kind.strip_prefix(name.as_bytes())?.strip_prefix(b"\0")?;
+    Some(key.slice(..key.len() - suffix.len()))
 }
 
 /// Returns the schedule and the fire time of a run's key.

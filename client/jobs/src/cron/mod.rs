@@ -23,18 +23,19 @@ mod scheduler;
 
 use std::{collections::BTreeMap, time::Duration};
 
+use futures_util::future::try_join_all;
 use sequor_client::{
     CallError, Client, Compare, CompareOp, KeyRange, KeyValue, Kv, KvError, Lease, Listing, LockError, Op,
     RangeQuery, Transaction, WatchQuery, Watcher,
-    protocol::{Revision, SessionPurpose, limits::NAME_BYTES_MAX},
+    protocol::{Rejection, Revision, SessionPurpose, limits::NAME_BYTES_MAX},
     stored::{DecodeError, StoredValue, is_valid_object_name},
 };
 use thiserror::Error;
 
 use self::keys::{
     CANCELLATION, CLAIM, DEFINITION, HISTORY, LAST_FAILURE, LAST_SUCCESS, NAMESPACE, NEXT_FIRE_TIME,
-    PENDING_RUN, REJECTION, TASKS, active_schedule_key, keys_absent_compare, schedule_key_range,
-    schedule_unchanged_compare,
+    PENDING_RUN, REJECTION, TASKS, active_schedule_key, keys_absent_compare, prefix_through_name,
+    schedule_key_range, schedule_unchanged_compare,
 };
 #[cfg(test)]
 pub(crate) use self::scheduled_run::RunClaim;
@@ -104,6 +105,12 @@ pub enum ScheduleError {
     /// Keys could not be read or written.
     #[error(transparent)]
     Kv(#[from] KvError),
+}
+
+impl ScheduleError {
+    fn with_manage_rule(self) -> Self {
+        if let Self::Kv(error) = self { Self::Kv(error.with_manage_rule()) } else { self }
+    }
 }
 
 impl From<DecodeError> for ScheduleError {
@@ -177,7 +184,8 @@ impl ScheduleClient {
 
         let schedule = self.prepare_new_schedule(schedule, now_ms)?;
         let none = Transaction::new().when(Compare::absent(DEFINITION.key(name)));
-        let created = self.kv.transact(put_schedule(none, name, &schedule)).await?;
+        let created =
+            self.kv.transact(put_schedule(none, name, &schedule)).await.map_err(KvError::with_manage_rule)?;
         if created.failed_compare.is_none() {
             Ok(schedule)
         } else {
@@ -216,7 +224,7 @@ impl ScheduleClient {
                     Err(ScheduleError::Exists(_)) => continue,
                     created => return created,
                 },
-                result => result?,
+                result => result.map_err(ScheduleError::with_manage_rule)?,
             };
 
             // If the expression is unchanged, keep the stored next fire time. Recomputing it with older time zone data
@@ -238,7 +246,8 @@ impl ScheduleClient {
     /// fails.
     pub async fn pause(&self, name: &str) -> Result<(), ScheduleError> {
         loop {
-            let (schedule, revision) = self.read_schedule(name).await?;
+            let (schedule, revision) =
+                self.read_schedule(name).await.map_err(ScheduleError::with_manage_rule)?;
             let paused = Schedule { pause: Some(PauseReason::Manual), ..schedule };
             if self.put_if_unchanged(name, &paused, revision).await? {
                 return Ok(());
@@ -255,7 +264,8 @@ impl ScheduleClient {
     /// fails.
     pub async fn resume(&self, name: &str, now_ms: i64) -> Result<(), ScheduleError> {
         loop {
-            let (schedule, revision) = self.tick_until_caught_up(name, now_ms).await?;
+            let (schedule, revision) =
+                self.tick_until_caught_up(name, now_ms).await.map_err(ScheduleError::with_manage_rule)?;
             if schedule.pause.is_none() {
                 return Ok(());
             }
@@ -299,13 +309,17 @@ impl ScheduleClient {
 
     /// Removes a schedule and its history, even if they cannot be decoded.
     ///
+    /// A caller that may list all schedules also deletes any other key under this name in the namespace `cron`, even if
+    /// the schedule does not exist.
+    ///
     /// # Errors
     ///
     /// Returns [`ScheduleError::Running`] while a run is executing, because a new schedule with the same name could
     /// otherwise run the command concurrently. Returns [`ScheduleError::NotFound`] if the schedule does not exist.
     pub async fn remove(&self, name: &str) -> Result<(), ScheduleError> {
         // No worker writes a claim without a lease. Such a key would never expire.
-        let claims = self.kv.all(RangeQuery::new(CLAIM.range_for_name(name)).keys_only()).await?;
+        let query = RangeQuery::new(CLAIM.range_for_name(name)).keys_only();
+        let claims = self.kv.all(query).await.map_err(KvError::with_manage_rule)?;
         for claim in claims.page.items.into_iter().filter(|claim| claim.lease.is_none()) {
             let key = KeyRange::One(claim.key);
             let unchanged = Compare::Modified(key.clone(), CompareOp::Equal, claim.modified);
@@ -325,14 +339,38 @@ impl ScheduleClient {
 
         let remove = self.delete_stale_active_key(remove, name).await?;
         match self.kv.transact(remove).await?.failed_compare {
-            None => Ok(()),
-            Some(unmet) if unmet.compare == 0 => Err(ScheduleError::NotFound(name.to_owned())),
+            None => Ok(self.delete_remaining_keys(name).await?),
+            Some(unmet) if unmet.compare == 0 => {
+                self.delete_remaining_keys(name).await?;
+                Err(ScheduleError::NotFound(name.to_owned()))
+            }
             Some(_) => {
                 let mut open = self.pending_runs(Some(name)).await?.items.into_iter();
                 let worker = open.find_map(|due| due.claimed_by).unwrap_or_else(|| "a worker".to_owned());
                 Err(ScheduleError::Running { name: name.to_owned(), worker })
             }
         }
+    }
+
+    /// Deletes the keys of all kinds under a name that has no schedule. The rule `cron NAME` allows writing any kind.
+    async fn delete_remaining_keys(&self, name: &str) -> Result<(), KvError> {
+        // The kind precedes the name in a key, so only a scan of the namespace finds an unknown kind.
+        let items = match self.kv.all(RangeQuery::new(NAMESPACE.all_keys()).keys_only()).await {
+            Err(error) if matches!(error.rejection(), Some(Rejection::PermissionDenied { .. })) => {
+                return Ok(());
+            }
+            all => all?.page.items,
+        };
+        let mut prefixes: Vec<_> =
+            items.iter().filter_map(|item| prefix_through_name(&item.key, name)).collect();
+        prefixes.dedup();
+
+        let deletions = prefixes.into_iter().map(|prefix| {
+            let is_removed = keys_absent_compare(KeyRange::One(DEFINITION.key(name)));
+            self.kv.transact(Transaction::new().when(is_removed).then(Op::delete(KeyRange::prefix(prefix))))
+        });
+        try_join_all(deletions).await?;
+        Ok(())
     }
 
     /// Returns all schedules with their names, sorted by name.

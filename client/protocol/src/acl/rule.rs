@@ -82,7 +82,8 @@ pub enum AclRule {
      producer:NAME`, `read topic:NAME`, `append topic:NAME`, `manage topic:NAME`, `read keys:PREFIX`, `write \
      keys:PREFIX`, `fence SCOPE`, `compact`, `backup`, `impersonate NAME`, and a namespace with a name, such as \
      `lock NAME`, `group NAME` or `manage ids NAME`. Quotas are `limit requests:N/s`, \
-     `limit bytes:NMB/s`, `limit connections:N`, `limit leases:N`, `limit keys:NMB` and `limit records:NGB`"
+     `limit bytes:NMB/s`, `limit connections:N`, `limit leases:N`, `limit keys:NMB` and `limit records:NGB`. \
+     Sizes are in kB, MB or GB"
 )]
 pub struct ParseAclRuleError(String);
 
@@ -356,6 +357,13 @@ mod tests {
         ]) {
             assert!(text.parse::<AclRule>().is_err(), "{text:?}");
         }
+    }
+
+    #[test]
+    fn error_for_an_unknown_unit_names_the_valid_ones() {
+        let error = "limit records:10KB".parse::<AclRule>().unwrap_err();
+        assert!(error.to_string().contains("kB, MB or GB"), "{error}");
+        assert_eq!("limit records:10kB".parse(), Ok(AclRule::Limit(QuotaKind::Records, 10_000)));
     }
 
     fn may_write(rule: &str, keys: KeyRange) -> bool {

@@ -22,7 +22,7 @@ impl Namespace {
     pub const AUDIT: Self = Self::new("audit");
     /// The time of the last backup. The ACL rule `backup` allows writing it.
     pub const BACKUP: Self = Self::new("backup");
-    /// Reports about fences. Every principal that may write a key can write them.
+    /// Reports about fences. The ACL rule `fence SCOPE` allows writing those of its scope.
     pub const FENCE: Self = Self::new("fence");
     /// Consumer groups.
     pub const GROUP: Self = Self::new("group");

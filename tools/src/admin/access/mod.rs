@@ -37,7 +37,7 @@ Rules:
   read state                    see everything that `sequor status`, `check` and the lists show
   read log                      read all records
   append log                    append records without a topic
-  append producer:billing/*     use these producer names. The records also need one of the other `append` rules
+  append producer:billing/*     use these producer names. Their records need another `append` rule
   read topic:orders             read these topics
   append topic:orders/*         append to these topics, and create them
   manage topic:orders           create, alter, trim and delete these topics
@@ -45,15 +45,15 @@ Rules:
   write keys:invoices/          read, write and delete the keys with this prefix
   compact                       compact the old versions of all keys
   lock deploy                   acquire this lock, or take part in this election
-  fence keys:deploy/            fence these keys, or topic:NAME, producer:NAME or log, and use the fencing token
+  fence keys:deploy/            fence this scope, and write with any holder's fencing token
   group billing                 join this consumer group. Reading and appending need their own rules
   ids orders                    allocate unique IDs
   once bills/*                  run the tasks whose names start with bills/
   job nightly                   run this job
   migrate shop                  publish new scripts of these schema migrations, and run them
   reboot-lock fleet             reboot machines of this fleet
-  cron nightly                  see, cancel and resolve the runs of this schedule. A cron worker needs `cron *`
-  manage cron nightly           also add, change and delete it. Likewise `manage group`, `ids` and `migrate`
+  cron nightly                  see, cancel and resolve this schedule's runs. Workers need `cron *`
+  manage cron nightly           also add, change and delete it. Likewise for group, ids and migrate
   gateway *                     store the state of a gateway
   example.billing eu            use this object of a third-party extension, whose namespace has a dot
   impersonate shop-*            send requests on behalf of these principals, as a gateway does
@@ -65,7 +65,7 @@ Quotas grant no access. Each broker counts requests, bytes and connections separ
   limit bytes:10MB/s            maximum rate of bytes sent
   limit connections:20          maximum number of connections
   limit leases:100              maximum number of leases, locks and anonymous producers
-  limit keys:100MB              maximum total size of the keys that it may write, including values
+  limit keys:100MB              maximum total size of the keys that it wrote last, including values
   limit records:10GB            maximum stored size of the retained records that it has written
 
 Examples:

@@ -18,6 +18,7 @@ const RULE_TEMPLATES: &[(&str, &[&str])] = &[
     ("append", &["append topic:{topic}|append log", "append producer:{producer}"]),
     ("tail", &["read topic:{topic}|read log"]),
     ("topic create", &["manage topic:{name}"]),
+    ("topic trim", &["manage topic:{name}", "read state"]),
     ("topic list", &["read state"]),
     ("kv put", &["write keys:{key}"]),
     ("kv get", &["read keys:{key}|read keys:{prefix}"]),
