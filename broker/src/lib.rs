@@ -45,6 +45,10 @@ pub struct ReadmeDoctests;
 pub struct TransactionsDoctests;
 
 #[cfg(doctest)]
+#[doc = include_str!("../../docs/topics.md")]
+pub struct TopicsDoctests;
+
+#[cfg(doctest)]
 #[doc = include_str!("../../docs/library.md")]
 pub struct LibraryDoctests;
 

@@ -4,8 +4,8 @@ use std::{sync::Arc, time::Duration};
 
 use futures_util::{StreamExt as _, TryStreamExt as _};
 use sequor_client::{
-    Client, KeyRange, Offset, Record, RecordFilter, TailError, Transaction, WatchEvent, WatchQuery,
-    WriteOutcome, protocol::batch::BatchBuilder,
+    Client, KeyRange, Offset, Record, RecordFilter, TailError, TopicRetention, Transaction, WatchEvent,
+    WatchQuery, WriteOutcome, protocol::batch::BatchBuilder,
 };
 use sequor_sim::simulate;
 use tokio::time::{sleep, timeout};
@@ -70,6 +70,31 @@ fn records_can_be_read_in_batches_and_as_streams() {
 }
 
 #[test]
+fn tail_returns_batches_like_a_consumer_and_its_error_after_them() {
+    simulate(1, 1, |cluster| async move {
+        let client = cluster.client().await.unwrap();
+        let producer = open_producer(&client).await;
+        client.topics().create("t", TopicRetention::Inherited).await.unwrap();
+        let mut tail = client.tail_topic("t", Offset(0)).await.unwrap();
+        timeout(SECOND, tail.next_batch(3)).await.expect_err("there is no record yet");
+
+        for _ in 0..2 {
+            producer.append_batch(["a", "b"].map(|value| Record::new(value).with_topic("t"))).await.unwrap();
+        }
+        sleep(SECOND).await;
+        client.topics().delete("t").await.unwrap();
+        sleep(5 * SECOND).await;
+
+        for expected in [&[0_u64, 1, 2][..], &[3]] {
+            let batch = tail.next_batch(3).await.unwrap();
+            assert_eq!(batch.iter().map(|record| record.offset.0).collect::<Vec<_>>(), expected);
+        }
+        let error = tail.next_batch(3).await.unwrap_err();
+        assert!(matches!(error, TailError::Failed(_)), "{error:?}");
+    });
+}
+
+#[test]
 fn records_sent_while_a_batch_is_in_flight_share_the_next_batch() {
     simulate(1, 1, |cluster| async move {
         let client = cluster.client().await.unwrap();
@@ -106,7 +131,7 @@ fn filtered_batch_has_only_matching_records_before_the_end() {
         let filter = RecordFilter { keys: Some("eu/".into()), ..RecordFilter::default() };
         let mut tail = client.tail_filtered(Offset(0), filter).await.unwrap();
         for (end, expected) in [(2, Some(0)), (3, None), (4, Some(3)), (4, None), (5, Some(4))] {
-            let batch = tail.next_batch_before(Offset(end)).await.unwrap();
+            let batch = tail.next_raw_batch_before(Offset(end)).await.unwrap();
             let offsets =
                 batch.map(|batch| batch.records().map(|record| record.offset.0).collect::<Vec<_>>());
             assert_eq!((offsets, tail.position()), (expected.map(|offset| vec![offset]), Offset(end)));

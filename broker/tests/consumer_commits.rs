@@ -158,7 +158,9 @@ fn running_consumer_does_not_recreate_its_deleted_group() {
         let billing = tokio::spawn(bill_slowly(cluster.client().await.unwrap()));
         sleep(3 * SECOND).await;
         assert!(client.groups().delete("g").await.unwrap());
-        assert!(matches!(billing.await.unwrap(), Err(ConsumerError::Superseded)));
+        let error = billing.await.unwrap().unwrap_err();
+        assert!(matches!(error, ConsumerError::Deleted), "{error:?}");
+        assert_eq!(error.kind(), sequor_client::ErrorKind::FailedPrecondition);
         assert_eq!(read_values(&client).await[3..], ["for a"]);
     });
 }

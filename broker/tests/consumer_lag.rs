@@ -337,7 +337,7 @@ fn standby_member_does_not_recreate_a_deleted_group() {
         };
         let (alone, sharing, ()) = timeout(60 * SECOND, Box::pin(all)).await.unwrap();
         for joined in [alone.map(drop), sharing.map(drop)] {
-            assert!(matches!(joined, Err(ConsumerError::Superseded)), "{joined:?}");
+            assert!(matches!(joined, Err(ConsumerError::Deleted)), "{joined:?}");
         }
         assert_eq!(
             (client.groups().list().await.unwrap().items, client.fences().list().await.unwrap()),

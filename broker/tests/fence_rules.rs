@@ -37,6 +37,10 @@ fn writer_can_neither_read_nor_use_the_token_of_a_held_fence_nor_remove_it() {
 
         let writer = connect_as(&cluster, &admin, "writer", "write keys:pay/").await;
         assert_needs(writer.fences().list().await, "read state");
+        assert_eq!(
+            writer.kv().put("other", "x").await.unwrap_err().kind(),
+            sequor_client::ErrorKind::NotAllowed
+        );
         assert_needs(writer.fences().remove(scope.clone()).await, "fence keys:pay/");
         let hidden = Rejection::FencingTokenRequired { scope: scope.clone(), token: Token(0), is_held: true };
         assert_eq!(writer.kv().put("pay/1", "writer").await.unwrap_err().rejection(), Some(&hidden));

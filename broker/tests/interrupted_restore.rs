@@ -67,7 +67,7 @@ async fn killed_restore_leaves_no_usable_directory_and_can_be_repeated() {
         let mut tail = client.tail(Offset(0)).await.unwrap();
         let mut next = 0;
         while next < RECORDS {
-            for record in tail.next_batch().await.unwrap().records() {
+            for record in tail.next_raw_batch().await.unwrap().records() {
                 assert_eq!(record.offset, Offset(next));
                 assert_eq!(record.value.as_deref(), Some(&vec![next as u8; RECORD_BYTES][..]));
                 next += 1;

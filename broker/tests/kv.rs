@@ -158,9 +158,7 @@ fn invalid_transaction_is_rejected_and_the_next_one_succeeds() {
     with_cluster(1, |_cluster, client| async move {
         let kv = client.kv();
         let rejected = |error| match error {
-            KvError::Write(AppendError::Failed(failure)) => {
-                format!("{:?}", std::error::Error::source(&failure))
-            }
+            KvError::Write(AppendError::Rejected(rejection)) => format!("{rejection:?}"),
             other => panic!("{other:?}"),
         };
 

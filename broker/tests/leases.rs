@@ -6,7 +6,6 @@ use bytes::Bytes;
 use sequor_client::{
     AppendError, CallError, Client, IdReservation, IdSequenceError, KvError, LockError, Op, Record,
     Transaction,
-    core::NotAppliedError,
     protocol::{
         Epoch, FenceScope, Instance, LeaseId, LeaseInfo, ListLeasesRequest, OpenSessionRequest, Rejection,
         SessionPurpose, Token,
@@ -33,8 +32,9 @@ async fn lease_info(client: &Client, session: LeaseId) -> LeaseInfo {
 /// Extracts the broker's rejection from an error.
 fn rejection(error: KvError) -> Rejection {
     match error {
-        KvError::Write(AppendError::Failed(NotAppliedError::Rejected(rejection)))
-        | KvError::Read(CallError::Rejected(rejection)) => rejection,
+        KvError::Write(AppendError::Rejected(rejection)) | KvError::Read(CallError::Rejected(rejection)) => {
+            rejection
+        }
         other => panic!("{other:?}"),
     }
 }
@@ -322,23 +322,15 @@ fn only_the_lock_holder_can_write_to_a_fenced_scope() {
         // After the lease has ended, no client may write until the next holder acquires the lock.
         other.leases().revoke(holder.lease().id()).await.unwrap();
         assert_eq!(rejection(kv.put("g/a", "3").await.unwrap_err()), fenced(false));
-        let AppendError::Failed(NotAppliedError::Rejected(Rejection::FencingTokenRequired {
-            is_held: false,
-            ..
-        })) = producer.append(Record::new("y")).await.unwrap_err()
+        let AppendError::Fenced(Rejection::FencingTokenRequired { is_held: false, .. }) =
+            producer.append(Record::new("y")).await.unwrap_err()
         else {
             panic!("the producer is fenced too")
         };
         let without_records = Transaction::new().then(Op::put("h", "under its name"));
         let rejected = writer.transact(without_records).await.unwrap_err();
         assert!(
-            matches!(
-                rejected,
-                AppendError::Failed(NotAppliedError::Rejected(Rejection::FencingTokenRequired {
-                    is_held: false,
-                    ..
-                }))
-            ),
+            matches!(rejected, AppendError::Fenced(Rejection::FencingTokenRequired { is_held: false, .. })),
             "a transaction is fenced by its producer's name, whatever it writes: {rejected:?}"
         );
         let next = other.lock("l").fence(scope.clone()).acquire().await.unwrap();

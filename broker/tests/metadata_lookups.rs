@@ -44,6 +44,8 @@ fn topic_is_described_only_to_a_principal_with_a_rule_for_it() {
         assert_needs(app.topics().get("pay").await, "read topic:pay");
         assert_needs(app.bounds(Some("pay")).await, "read topic:pay");
         assert_needs(app.kv().transact(probe).await, "read topic:pay");
+        let unchanged = admin.load_topic("pay").await.unwrap().unchanged();
+        assert_needs(app.kv().transact(Transaction::new().when(unchanged)).await, "read topic:pay");
 
         for rule in ["read topic:pay", "append topic:p*", "manage topic:pay", "read log", "read state"] {
             let client = connect_as(&cluster, &admin, rule, rule).await;

@@ -165,7 +165,7 @@ fn failed_transaction_keeps_its_entry_only_while_its_owner_could_commit_a_part()
             transaction.append(Record::new("y")).await?;
             transaction.commit().await
         };
-        assert!(matches!(late.await, Err(AppendError::Failed(_))));
+        assert!(matches!(late.await, Err(AppendError::Rejected(_))));
         assert_eq!(client.end().await.unwrap().end.0, 0);
     });
 }

@@ -155,7 +155,7 @@ fn group_that_was_deleted_during_an_outage_is_not_created_again() {
         operator.groups().delete("g").await.unwrap();
         process.reconnect();
 
-        assert_eq!(billing.await.unwrap(), Err(AppError("Superseded".into())));
+        assert_eq!(billing.await.unwrap(), Err(AppError("Deleted".into())));
         assert_eq!(operator.groups().list().await.unwrap().items, []);
     });
 }

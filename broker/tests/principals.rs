@@ -14,7 +14,7 @@ pub(crate) async fn grant(admin: &Client, principal: &str, rules: &str) {
 /// Grants rules to a principal, and connects as that principal.
 pub(crate) async fn connect_as(cluster: &Cluster, admin: &Client, principal: &str, rules: &str) -> Client {
     grant(admin, principal, rules).await;
-    Client::connect(&cluster.client_config().impersonating(principal.into())).await.unwrap()
+    Client::connect(&cluster.client_config().impersonating(principal)).await.unwrap()
 }
 
 /// Asserts that the brokers denied a call, and advised this rule.

@@ -170,7 +170,7 @@ fn send_fails_once_the_producer_is_fenced() {
         for _ in 0..2 {
             old.flush().await.unwrap_err();
         }
-        assert!(matches!(old.send(Record::new("b")).await, Err(AppendError::Fenced { .. })));
+        assert!(matches!(old.send(Record::new("b")).await, Err(AppendError::Fenced(_))));
     });
 }
 

@@ -6,7 +6,6 @@ use std::{error::Error, time::Duration};
 use sequor_broker::testing::Cluster;
 use sequor_client::{
     AppendAck, AppendError, AppendOnceError, AppendOnceResult, Client, OpenProducerError, Producer, Record,
-    core,
     protocol::{Acks, Offset, Rejection, Sequence, SequenceOutcome, batch::BatchBuilder},
 };
 
@@ -47,13 +46,12 @@ async fn newer_epoch_writes_and_the_older_producer_is_fenced() -> TestResult {
     assert_eq!((receipt.epoch, receipt.duplicate), (second.epoch(), false));
 
     let rejected = first.append(line()).await.unwrap_err();
-    let AppendError::Failed(core::NotAppliedError::Rejected(Rejection::Fenced { by, .. })) = rejected else {
-        panic!("{rejected:?}");
-    };
-    assert!(by == second.epoch() && by > first.epoch());
-    let later = first.append(line()).await;
-    assert!(matches!(later, Err(AppendError::Fenced { by }) if by == second.epoch()), "{later:?}");
-    assert!(first.flush().await.is_err(), "a flush reports the earlier failure");
+    let later = first.append(line()).await.unwrap_err();
+    let flushed = first.flush().await.unwrap_err();
+    for error in [rejected, later, flushed] {
+        let AppendError::Fenced(Rejection::Fenced { by, .. }) = error else { panic!("{error:?}") };
+        assert!(by == second.epoch() && by > first.epoch());
+    }
     assert_eq!(client.end().await?.end, Offset(1));
 
     // A producer that reopens the name can resolve which epoch wrote a record.
@@ -75,9 +73,9 @@ async fn receipt_has_the_offsets_and_a_tail_can_start_inside_a_batch() -> TestRe
 
     let mut tail = client.tail(Offset(1)).await?;
     assert_eq!(tail.recv().await?.offset, Offset(1));
-    let rest = tail.next_batch().await?;
+    let rest = tail.next_raw_batch().await?;
     assert_eq!(rest.records().map(|record| record.offset.0).collect::<Vec<_>>(), [2, 3, 4]);
-    assert_eq!(tail.next_batch().await?.first_offset, Offset(5));
+    assert_eq!(tail.next_raw_batch().await?.first_offset, Offset(5));
     assert_eq!(tail.position(), Offset(6));
     Ok(())
 }
@@ -147,18 +145,13 @@ async fn resuming_with_different_records_is_rejected() -> TestResult {
     append_numbers(&producer, 0..4).await?;
     let again = client.producer("ours").from_sequence(Sequence(1)).open().await?;
     let rejected = append_numbers(&again, 7..9).await.unwrap_err();
-    let AppendError::Failed(core::NotAppliedError::Rejected(Rejection::SequenceReused { first, offset })) =
-        rejected
-    else {
+    let AppendError::Rejected(Rejection::SequenceReused { first, offset }) = rejected else {
         panic!("{rejected:?}");
     };
     assert_eq!((first, offset), (Sequence(1), Offset(1)));
 
     let gap = client.producer("ours").from_sequence(Sequence(5)).open().await.unwrap_err();
-    assert!(
-        matches!(gap, OpenProducerError::Failed(core::OpenProducerFailure::Gap { next: Sequence(4), .. })),
-        "{gap:?}"
-    );
+    assert!(matches!(gap, OpenProducerError::Gap { next: Sequence(4), .. }), "{gap:?}");
     Ok(())
 }
 
@@ -231,10 +224,7 @@ async fn producers_can_be_listed_aborted_and_retired() -> TestResult {
     client.producers().retire(id, epoch).await?;
     client.producers().retire(id, epoch).await?;
     let closed = client.producer("b").open().await.unwrap_err();
-    assert!(
-        matches!(closed, OpenProducerError::Failed(core::OpenProducerFailure::Rejected(Rejection::Retired))),
-        "{closed:?}"
-    );
+    assert!(matches!(closed, OpenProducerError::Rejected(Rejection::Retired)), "{closed:?}");
     Ok(())
 }
 

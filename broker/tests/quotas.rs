@@ -181,7 +181,7 @@ fn client_library_retries_automatically_when_over_quota() {
         let rules = ["write keys:", "append log", "limit requests:40/s", "limit connections:1"];
         let rules = rules.map(|rule| rule.parse().unwrap());
         admin.acls().grant(CLIENT, &rules).await.unwrap();
-        let config = cluster.client_config().impersonating(CLIENT.into());
+        let config = cluster.client_config().impersonating(CLIENT);
         let client = Client::connect(&config).await.unwrap();
         let start = Instant::now();
         let puts: JoinSet<_> = (0..100)

@@ -81,7 +81,8 @@ impl Contents {
             (&mut contents.topic, client.tail_topic(TOPIC, info.first).await.unwrap(), info.record_count()),
         ] {
             while (records.len() as u64) < count {
-                records.extend(tail.next_batch().await.unwrap().records().map(|it| (it.offset, it.value)));
+                records
+                    .extend(tail.next_raw_batch().await.unwrap().records().map(|it| (it.offset, it.value)));
             }
         }
         contents

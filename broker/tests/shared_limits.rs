@@ -292,7 +292,7 @@ fn one_principal_cannot_take_all_connections() {
         for _ in 0..14 {
             connections.push(connect_as(&cluster, &admin, "hog", "read log").await);
         }
-        let config = cluster.client_config().impersonating("hog".into());
+        let config = cluster.client_config().impersonating("hog");
         let rejected = Client::connect(&config.with_request_timeout(Duration::from_millis(500))).await;
         assert!(to_text(rejected).unwrap_err().contains("limit connections:14"));
 

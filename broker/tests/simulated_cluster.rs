@@ -549,7 +549,7 @@ fn filtered_tail_gets_exactly_its_records_despite_leader_crashes() {
             let mut tail = client.tail_filtered(Offset(0), filter).await.unwrap();
             let reading = async {
                 let mut read = Vec::new();
-                while let Some(batch) = tail.next_batch_before(Offset(100)).await.unwrap() {
+                while let Some(batch) = tail.next_raw_batch_before(Offset(100)).await.unwrap() {
                     read.extend(batch.records().map(|record| record.offset.0));
                 }
                 read

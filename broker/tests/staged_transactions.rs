@@ -5,8 +5,8 @@ use std::time::Duration;
 use futures_util::FutureExt as _;
 use sequor_broker::testing::Cluster;
 use sequor_client::{
-    AppendError, AppendOnceError, Client, Compare, ElectionError, NotAppliedError, Offset, Op,
-    OpenTransaction, Producer, Record, Rejection, TopicRetention, Transaction, TransactionError,
+    AppendError, AppendOnceError, Client, Compare, ElectionError, Offset, Op, OpenTransaction, Producer,
+    Record, Rejection, TopicRetention, Transaction, TransactionError,
     protocol::{FenceScope, Sequence, SequenceOutcome, limits::TRANSACTION_TIMEOUT_MS_MAX},
 };
 use sequor_sim::simulate;
@@ -32,7 +32,7 @@ async fn stage(producer: &Producer, values: &[&'static str]) -> OpenTransaction 
 
 fn rejection(error: AppendError) -> Rejection {
     match error {
-        AppendError::Failed(NotAppliedError::Rejected(rejection)) => rejection,
+        AppendError::Rejected(rejection) => rejection,
         other => panic!("not a rejection: {other:?}"),
     }
 }
@@ -173,8 +173,8 @@ fn transaction_ends_with_its_producer() {
         let successor = cluster.client().await.unwrap();
         let _reopened = open_producer(&successor).await;
         assert_no_transactions(&successor).await;
-        let error = rejection(zombie.commit().await.unwrap_err());
-        assert!(matches!(error, Rejection::Fenced { .. }), "{error:?}");
+        let error = zombie.commit().await.unwrap_err();
+        assert!(matches!(error, AppendError::Fenced(_)), "{error:?}");
 
         let process = cluster.process();
         let vanishing = process.client().await.unwrap();

@@ -5,7 +5,6 @@ use std::time::Duration;
 use bytes::Bytes;
 use sequor_client::{
     AppendError, Client, KvError, Op, Transaction,
-    core::NotAppliedError,
     protocol::{
         BrokerId, FenceScope, LeaseId, LimitedResourceKind, ListLeasesRequest, Rejection, ResourceUsage,
         limits::FENCES_MAX,
@@ -51,9 +50,7 @@ fn fence_can_be_removed_at_the_fence_limit() {
             ResourceUsage { of: LimitedResourceKind::Fences, client: None, count: limit, limit }
         );
         let rejected = set_fences(&client, lease, FENCES_MAX..=FENCES_MAX).await.unwrap_err();
-        let KvError::Write(AppendError::Failed(NotAppliedError::Rejected(rejected))) = rejected else {
-            panic!("{rejected:?}")
-        };
+        let KvError::Write(AppendError::Rejected(rejected)) = rejected else { panic!("{rejected:?}") };
         assert_eq!(rejected, Rejection::TooMany { of: LimitedResourceKind::Fences, limit });
         assert!(rejected.to_string().contains("sequor fence remove"), "{rejected}");
 

@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, time::Duration};
 use sequor_client::{
     AppendError, CallError, Client, Compare, CompareOp, ConsumerError, Offset, Record, RecordFilter,
     TailError, TailRecord, TopicRetention, Transaction, UnprocessedPolicy,
-    core::{NotAppliedError, SubscriptionFailure},
+    core::SubscriptionFailure,
     protocol::{FenceScope, Rejection, Sequence, TopicError},
 };
 use sequor_sim::simulate;
@@ -270,10 +270,7 @@ fn only_the_holder_of_a_fence_changes_its_topic() {
         producer.append(record("free", 1)).await.unwrap();
 
         let error = producer.append(record("t", 1)).await.unwrap_err();
-        let is_fenced = matches!(
-            error,
-            AppendError::Failed(NotAppliedError::Rejected(Rejection::FencingTokenRequired { .. }))
-        );
+        let is_fenced = matches!(error, AppendError::Rejected(Rejection::FencingTokenRequired { .. }));
         assert!(is_fenced, "{error:?}");
         assert!(other.topics().delete("t").await.is_err());
         assert!(holder.topics().delete("t").await.unwrap());

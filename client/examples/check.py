@@ -154,8 +154,8 @@ def append_and_tail(cluster):
     # A standby takes over when the lease of the killed process ends. Revoking the lease saves the wait for its TTL.
     cluster.sequor("lease", "revoke", str(holder["lease"]))
     step_until("the first invoice", invoices, standbys)
+    # The invoices need only a few commits, so the test of the service kills a consumer in the middle of its work.
     cluster.kill_leader()
-    report_kill("leader", len(invoices()), ORDERS, "invoices")
 
     cluster.stop_stepping()
     step_until("the last invoice", lambda: min(len(tail.lines()), len(invoices())) >= ORDERS, [tail, *standbys], 0.3)

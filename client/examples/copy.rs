@@ -57,7 +57,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
     loop {
         let mut rows = String::new();
         let mut next = Offset(0);
-        for record in tail.next_batch().await?.records() {
+        for record in tail.next_batch(10_000).await? {
             let value = record.value.unwrap_or_default();
             let value = String::from_utf8_lossy(&value).replace('\0', "").replace('\'', "''");
             rows += &format!("INSERT INTO records VALUES ({}, '{value}');\n", record.offset);

@@ -1,6 +1,6 @@
 //! An elected producer and an exactly-once consumer.
 
-use sequor_client::{Client, Config, ConsumerError, ElectionError, Record};
+use sequor_client::{Client, Config, ElectionError, Record};
 
 const ORDERS: u64 = 1000;
 
@@ -20,17 +20,13 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     })
     .await?;
 
-    // Each commit stores the invoice and the consumer offset in one transaction.
+    // The invoices and the consumer offset are committed in one transaction.
     // The consumer waits for more orders until the process is stopped.
-    let billing = client.consumer("billing").topic("orders");
+    let billing = client.consumer("billing").topic("orders").handler_loop();
     billing
-        .run(async |mut orders| {
-            while let Some(order) = orders.next().await {
-                let order = order?;
-                let invoice = format!("invoice for {}", order.text().unwrap_or_default());
-                orders.commit_with(&order, [Record::new(invoice).with_topic("invoices")]).await?;
-            }
-            Ok::<_, ConsumerError>(())
+        .run(async |order| {
+            let invoice = format!("invoice for {}", order.text().unwrap_or_default());
+            Ok([Record::new(invoice).with_topic("invoices")])
         })
         .await?;
     Ok(())

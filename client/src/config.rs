@@ -35,8 +35,9 @@ pub struct Config {
     /// How long [`Client::connect`](crate::Client::connect) retries if nothing listens at any address, to allow for
     /// restarting brokers. It is capped by the request timeout. Default: 5 s.
     pub unreachable_timeout: Duration,
-    /// Maximum number of batches in flight for each producer. Default 16, at most [`IN_FLIGHT_BATCHES_MAX`].
-    pub in_flight_batches: usize,
+    /// A fixed limit on the batches and transactions in flight for each producer, at most [`IN_FLIGHT_BATCHES_MAX`].
+    /// Default: none. A producer then has 16 in flight, and up to 1,024 if they are small.
+    pub in_flight_batches: Option<usize>,
     /// Maximum size of the batches in flight for each producer. Default 16 MiB.
     pub in_flight_bytes: usize,
     /// Maximum number of records that [`Producer::send`](crate::Producer::send) puts into one batch. Default and limit:
@@ -121,7 +122,7 @@ impl Config {
             tls: tls.into(),
             request_timeout: Duration::from_secs(30),
             unreachable_timeout: Duration::from_secs(5),
-            in_flight_batches: 16,
+            in_flight_batches: None,
             in_flight_bytes: 16 << 20,
             batch_records: BATCH_RECORDS_MAX,
             batch_bytes: BATCH_BYTES_MAX,
@@ -180,8 +181,8 @@ impl Config {
 
     /// Makes the client act [on behalf of](Self::impersonates) another principal.
     #[must_use]
-    pub fn impersonating(self, principal: String) -> Self {
-        Self { impersonates: Some(principal), ..self }
+    pub fn impersonating(self, principal: impl Into<String>) -> Self {
+        Self { impersonates: Some(principal.into()), ..self }
     }
 
     /// Returns the address of the bootstrap brokers if they all have the same one, which may be a load balancer or a
@@ -233,7 +234,8 @@ impl Config {
 
     /// Clamps each limit to its valid range.
     pub(crate) fn with_clamped_limits(mut self) -> Self {
-        self.in_flight_batches = self.in_flight_batches.clamp(1, IN_FLIGHT_BATCHES_MAX);
+        self.in_flight_batches =
+            self.in_flight_batches.map(|batches| batches.clamp(1, IN_FLIGHT_BATCHES_MAX));
         self.in_flight_bytes = self.in_flight_bytes.clamp(BATCH_BYTES_MAX, 1 << 30);
         self.subscriptions = self.subscriptions.min(SUBSCRIPTIONS_MAX);
         self

@@ -1,15 +1,16 @@
 //! The error types of the library, one per kind of operation.
 //!
-//! `write_outcome.rs` defines, for each error, whether the operation was applied.
+//! For each error, `write_outcome.rs` defines whether the operation was applied, and `error_kind.rs` what the caller
+//! should do. One event has one variant, whether a broker has reported it or the client has remembered it.
 
 use std::{io, sync::Arc, time::Duration};
 
 use thiserror::Error;
 
 use crate::{
-    core::{NotAppliedError, OpenProducerFailure, SubscriptionFailure},
+    core::SubscriptionFailure,
     network::{connection_error::BrokerConnectionError, tls::TlsError},
-    protocol::{AclRule, BrokerId, Epoch, Offset, QuotaKind, Rejection, Sequence},
+    protocol::{AclRule, BrokerId, Offset, QuotaKind, Rejection, Sequence},
 };
 
 /// The reason why the client could not connect.
@@ -56,9 +57,23 @@ pub enum ConnectError {
 #[derive(Clone, Debug, Error)]
 #[non_exhaustive]
 pub enum OpenProducerError {
-    /// The producer was not opened, and wrote nothing.
-    #[error(transparent)]
-    Failed(OpenProducerFailure),
+    /// The requested first sequence number is after the producer's next one.
+    #[error(
+        "the producer cannot start at sequence number {from}, which would leave a gap: its next sequence number is \
+         {next}"
+    )]
+    Gap {
+        /// The requested first sequence number.
+        from: Sequence,
+        /// The producer's next sequence number.
+        next: Sequence,
+    },
+    /// Another client has opened the name at the same time, or an election or a lock protects the name.
+    #[error("the producer cannot be opened, because its name belongs to another writer")]
+    Fenced(#[source] Rejection),
+    /// A broker rejected the request for another reason.
+    #[error("the broker rejected the request to open the producer")]
+    Rejected(#[source] Rejection),
     /// The request timed out. The producer wrote nothing, but the previous writer may be fenced.
     #[error("timed out while opening the producer{}", last_error_suffix(.last.as_ref()))]
     TimedOut {
@@ -70,6 +85,21 @@ pub enum OpenProducerError {
     /// The client was closed.
     #[error("the client was closed")]
     Closed,
+}
+
+impl OpenProducerError {
+    pub(crate) fn from_rejection(rejection: Rejection) -> Self {
+        if rejection.is_producer_fenced() { Self::Fenced(rejection) } else { Self::Rejected(rejection) }
+    }
+
+    /// Returns the brokers' rejection, if the request was rejected.
+    #[must_use]
+    pub fn rejection(&self) -> Option<&Rejection> {
+        match self {
+            Self::Fenced(rejection) | Self::Rejected(rejection) => Some(rejection),
+            _ => None,
+        }
+    }
 }
 
 /// The reason why a batch was not written, or why its outcome is unknown.
@@ -115,19 +145,18 @@ pub enum AppendError {
          sequence numbers: use another producer"
     )]
     ExternalSequence,
-    /// A newer epoch has fenced the producer, so it can no longer write. Nothing was sent.
-    #[error("the producer is fenced by epoch {by}: another client has opened it")]
-    Fenced {
-        /// The newer epoch.
-        by: Epoch,
-    },
+    /// The producer has lost its name: another client has opened it, or the lock that protects it has ended.
+    /// The batch is not written, and all later writes get this error too. An earlier batch that may be written gets
+    /// [`AppendError::Unknown`] instead.
+    #[error("the data was not written, because the writer is fenced")]
+    Fenced(#[source] Rejection),
     /// The producer cannot write any more, because it may not abort the sequence numbers of an earlier batch that
-    /// failed: see [`Producer`](crate::Producer#failures). Nothing was sent.
+    /// failed: see [`Producer`](crate::Producer#failures). The batch is not written.
     #[error("an earlier batch failed or has an unknown outcome; open the producer again")]
     Broken,
-    /// The batch is definitely not written, and never will be.
+    /// A broker rejected the batch for another reason. It is not written, and never will be.
     #[error("the data was not written{}", fencing_suffix(.0))]
-    Failed(#[source] NotAppliedError),
+    Rejected(#[source] Rejection),
     /// The append timed out. The batch is definitely not written, and never will be.
     #[error("the data was not written: the request timed out{}", last_error_suffix(.last.as_ref()))]
     TimedOut {
@@ -179,6 +208,21 @@ pub enum AppendError {
     Closed,
 }
 
+impl AppendError {
+    pub(crate) fn from_rejection(rejection: Rejection) -> Self {
+        if rejection.is_producer_fenced() { Self::Fenced(rejection) } else { Self::Rejected(rejection) }
+    }
+
+    /// Returns the brokers' rejection, if the whole batch was rejected.
+    #[must_use]
+    pub fn rejection(&self) -> Option<&Rejection> {
+        match self {
+            Self::Fenced(rejection) | Self::Rejected(rejection) => Some(rejection),
+            _ => None,
+        }
+    }
+}
+
 /// The reason why a call failed.
 #[derive(Clone, Debug, Error)]
 #[non_exhaustive]
@@ -225,17 +269,16 @@ pub enum CallError {
 impl CallError {
     /// Returns whether the call timed out because the cluster was unavailable.
     #[must_use]
+    #[doc(hidden)]
     pub fn is_outage(&self) -> bool {
         matches!(self, Self::TimedOut { last, .. } | Self::Unknown { last, .. } if is_outage(last.as_ref()))
     }
 }
 
-/// Names fencing as the cause of a failed write, for programs that print an error without its sources.
-fn fencing_suffix(cause: &NotAppliedError) -> &'static str {
+/// Names a fence on a topic, on keys or on the log as the cause, for programs that print an error without its sources.
+fn fencing_suffix(cause: &Rejection) -> &'static str {
     match cause {
-        NotAppliedError::Rejected(Rejection::Fenced { .. } | Rejection::FencingTokenRequired { .. }) => {
-            ", because the writer is fenced"
-        }
+        Rejection::FencingTokenRequired { .. } => ", because the writer is fenced",
         _ => "",
     }
 }

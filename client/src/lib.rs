@@ -16,7 +16,7 @@
 //! | let one of several processes write, and another continue after it | [`Client::elected_producer`] |
 //! | append a list of records once, however often the program runs | [`Client::append_once`] |
 //! | read a topic or the whole log from an offset | [`Tail`] |
-//! | process each record once, with committed offsets | [`Consumer`] |
+//! | process each record once, with committed offsets | [`HandlerLoop`], or a [`Consumer`] that commits by itself |
 //! | allocate ids or key ranges | [`IdSequence`] |
 //! | read, compare-and-set and watch keys | [`Kv`] |
 //! | hold a lock with a fencing token | [`Lock`] |
@@ -31,7 +31,8 @@
 //! * A leader change loses, duplicates and reorders nothing. The application sees only a delay.
 //! * A [`Tail`] delivers every record once and in order. It verifies the checksum that the record's producer computed.
 //!
-//! Every write error has a [`WriteOutcome`]: done, not done, partly done, or unknown.
+//! An error's [`ErrorKind`] says what to do next. Every write error also has a [`WriteOutcome`]: done, not done, partly
+//! done, or unknown.
 //!
 //! The library logs with `tracing`. If it has had no leader for a second, it logs one warning with the target
 //! `sequor_client::outage`. [`Client::stats`] returns its counters. Without a `tracing` subscriber, these warnings go
@@ -45,6 +46,7 @@
 //! | the crate root | the async API on tokio and quinn: [`Client`], [`Producer`], [`Tail`], [`Kv`], [`Lock`] |
 //! | [`backup`] | backups of a running cluster |
 //! | [`stored`] | reserved keys, versioned values and health reports, for extensions |
+//! | `testing` | a cluster for the tests of an application, with the feature `testing` |
 //!
 //! The async API and [`backup`] need the feature `driver`.
 
@@ -72,6 +74,8 @@ mod locks;
 pub mod network;
 #[cfg(feature = "driver")]
 pub mod stored;
+#[cfg(feature = "testing")]
+pub mod testing;
 
 #[cfg(feature = "driver")]
 mod acl_admin;
@@ -83,6 +87,8 @@ mod config;
 mod context_file;
 #[cfg(feature = "driver")]
 mod error;
+#[cfg(feature = "driver")]
+mod error_kind;
 #[cfg(feature = "driver")]
 mod health;
 #[cfg(feature = "driver")]
@@ -100,25 +106,39 @@ mod warning;
 #[cfg(feature = "driver")]
 mod write_outcome;
 
+/// The interface with which sequor's own programs run a [`HandlerLoop`]. It is not part of the stable API.
+#[cfg(feature = "driver")]
+#[doc(hidden)]
+pub mod processor {
+    pub use crate::groups::handler_loop::{
+        active_term::ActiveTerm,
+        attempt::Attempt,
+        processor::{AttemptError, FailureAction, FailureCause, FailureReport, OutageEvidence, Processor},
+    };
+}
+
 #[doc(inline)]
-pub use core::{NotAppliedError, OpenProducerFailure, SubscriptionFailure, Transaction};
+pub use core::{SubscriptionFailure, Transaction};
 
 // The wire protocol is for sequor's own programs. It is not part of the stable API.
 #[doc(hidden)]
 pub use sequor_protocol as protocol;
 #[cfg(feature = "driver")]
 pub use sequor_transport::address::Address;
+#[cfg(feature = "driver")]
+#[doc(hidden)]
+pub use warning::format_error_chain;
 
 #[doc(inline)]
 pub use self::protocol::{
     Acks, AclRule, AuditEntry, BatchMetadata, BrokerId, ClusterId, Compare, CompareOp, CompressionCodec,
     ConsumerGroupState, DeletionEstimate, Epoch, FailedCompare, FeatureLevelError, FenceScope, FenceStatus,
-    GroupLag, HashPartition, Instance, IntoBytes, InvalidRequestPart, KeyChange, KeyPage, KeyRange, KeyValue,
-    LeaseId, LimitedResourceKind, LogBounds, Member, MembershipError, NamePattern, Offset, OffsetSpan, Op,
-    OpResult, ParseAclRuleError, ProcessedRecordCounts, ProducerId, ProducerInfo, ProducerPage,
-    ProtocolFeature, QuotaKind, RangeQuery, RangeResult, ReadConsistency, RecordFilter, Rejection, RemovalId,
-    RetentionPreview, RetentionRule, RetentionScope, Revision, SegmentResourceKind, Sequence,
-    SequenceOutcome, StagedAction, Timeline, Token, TopicAccess, TopicErasure, TopicError, TopicId,
+    GroupLag, HashPartition, Instance, IntoBytes, IntoTopicName, InvalidRequestPart, KeyChange, KeyPage,
+    KeyRange, KeyValue, LeaseId, LimitedResourceKind, LogBounds, Member, MembershipError, NamePattern,
+    Offset, OffsetSpan, Op, OpResult, ParseAclRuleError, ProcessedRecordCounts, ProducerId, ProducerInfo,
+    ProducerPage, ProtocolFeature, QuotaKind, RangeQuery, RangeResult, ReadConsistency, RecordFilter,
+    Rejection, RemovalId, RetentionPreview, RetentionRule, RetentionScope, Revision, SegmentResourceKind,
+    Sequence, SequenceOutcome, StagedAction, Timeline, Token, TopicAccess, TopicErasure, TopicError, TopicId,
     TopicInfo, TopicRecordCounts, TopicRetention, TransactionError, TransactionId, TransactionInfo,
     TransactionOwner, TransactionResult, WatchQuery,
     batch::{BatchPushError, Header, Record, RecordRef},
@@ -130,6 +150,7 @@ pub use self::{
     cluster_admin::ClusterAdmin,
     config::{Config, CongestionControl, ContextFile, ContextFileBroker, ContextFileError, TlsFiles},
     error::{AppendError, CallError, ConnectError, OpenProducerError, TailError, TooManySubscriptions},
+    error_kind::ErrorKind,
     groups::{
         consumer::Consumer,
         consumer_builder::ConsumerBuilder,
@@ -138,6 +159,10 @@ pub use self::{
         dead_letter::{DeadLetter, DeadLetters},
         error::ConsumerError,
         group::Groups,
+        handler_loop::{
+            HandlerLoop, HandlerLoopSummary,
+            error::{HandlerError, HandlerLoopError},
+        },
         partitions::PartitionedConsumer,
         trim::{TrimResult, UnprocessedPolicy, UnprocessedRecords},
     },
@@ -171,6 +196,7 @@ pub use self::{
         append_once::{AppendOnceError, AppendOnceResult},
         append_result::{AppendAck, LostRecordRange},
         elected_producer::{ElectedProducer, ElectedProducerBuilder, ElectionError},
+        loaded_topic::{LoadTopicError, LoadedTopic},
         open_transaction::OpenTransaction,
         producer::{AckFuture, Producer},
         producer_admin::Producers,

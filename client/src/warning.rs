@@ -1,5 +1,7 @@
 //! Warnings about mistakes that no return value can report.
 
+use std::{error::Error, iter};
+
 /// The default `tracing` target of these warnings.
 pub(crate) const TARGET: &str = "sequor_client::usage";
 
@@ -18,3 +20,23 @@ macro_rules! warn_visibly {
     };
 }
 pub(crate) use warn_visibly;
+
+/// Formats an error and all its sources on one line. Most `tracing` subscribers would print only the first message.
+#[must_use]
+pub fn format_error_chain(error: &dyn Error) -> String {
+    let chain = iter::successors(Some(error), |&error| error.source());
+    chain.map(ToString::to_string).collect::<Vec<_>>().join(": ")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{AppendError, ConsumerError, Rejection};
+
+    #[test]
+    fn error_chain_ends_with_the_root_cause() {
+        let error = ConsumerError::Write(AppendError::Rejected(Rejection::SessionExpired));
+        let expected = format!("{error}: the data was not written: {}", Rejection::SessionExpired);
+        assert_eq!(format_error_chain(&error), expected);
+    }
+}

@@ -46,9 +46,9 @@ impl AppendError {
             | Self::TransactionInProgress
             | Self::TransactionInterrupted
             | Self::ExternalSequence
-            | Self::Fenced { .. }
+            | Self::Fenced(_)
             | Self::Broken
-            | Self::Failed(_)
+            | Self::Rejected(_)
             | Self::TimedOut { .. } => WriteOutcome::NotDone,
             Self::AlreadyCommitted { .. } => WriteOutcome::Done,
             Self::PartlyWritten { source, .. } => source.outcome().after_earlier_parts_written(),
@@ -129,6 +129,7 @@ impl ConsumerError {
             Self::Call(error) => error.outcome(),
             Self::Lock(error) => error.outcome(),
             Self::Superseded
+            | Self::Deleted
             | Self::PartitionCountMismatch(_)
             | Self::FilterMismatch(_)
             | Self::Reconfigured

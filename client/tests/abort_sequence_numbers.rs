@@ -5,7 +5,7 @@ use std::time::Duration;
 use sequor_client::{
     core::{
         BatchOutcome, ClientCore, ClientCoreEvent, Config, EnqueueError, IoAction, LocalProducerId,
-        MonotonicInstant, NotAppliedError, ProducerOptions, SequenceMode, WRITES_IN_FLIGHT_MAX,
+        MonotonicInstant, NotAppliedError, ProducerOptions, SendWindow, SequenceMode, WRITES_IN_FLIGHT_MAX,
     },
     protocol::{
         AppendResponse, BrokerId, Epoch, Member, Offset, OffsetSpan, ProducerId, ProducerInfo, ProducerPage,
@@ -353,7 +353,7 @@ fn rejected_abort_of_expired_batches_breaks_the_producer() {
         harness.next_outcome(),
         Some((11, 1, BatchOutcome::Failed(NotAppliedError::Rejected(Rejection::SessionExpired))))
     );
-    assert_eq!(harness.append(&["c"], TIMEOUT), Err(EnqueueError::Broken));
+    assert_eq!(harness.append(&["c"], TIMEOUT), Err(EnqueueError::Ended(Rejection::SessionExpired)));
 }
 
 #[test]
@@ -388,7 +388,7 @@ fn fenced_abort_fails_the_unwritten_batches() {
         panic!("it has failed")
     };
     assert_eq!(error, fenced);
-    assert_eq!(harness.append(&["b"], TIMEOUT), Err(EnqueueError::Fenced { by: Epoch(5) }));
+    assert_eq!(harness.append(&["b"], TIMEOUT), Err(EnqueueError::Ended(fenced)));
 }
 
 #[test]
@@ -522,7 +522,7 @@ fn fenced_producer_still_resolves_the_records_that_it_resent() {
 #[test]
 fn queued_batch_is_not_sent_with_a_later_fencing_token() {
     let mut harness = Harness::with_open_producer(SequenceMode::Internal, None);
-    let in_flight = ProducerOptions::default().in_flight_batches_max;
+    let in_flight = 16;
     (0..=in_flight).for_each(|_| _ = harness.append(&["a"], TIMEOUT).unwrap());
     let sent: Vec<_> = (0..in_flight).map(|_| harness.next_batch().0).collect();
     assert_eq!(harness.core.poll_transmit(), None, "the in-flight limit is reached");
@@ -537,10 +537,37 @@ fn queued_batch_is_not_sent_with_a_later_fencing_token() {
 }
 
 #[test]
+fn newest_write_of_a_burst_lets_the_brokers_forget_all_but_16() {
+    let mut harness = Harness::with_open_producer(SequenceMode::Internal, None);
+    let sequences: Vec<_> = (0..100).map(|_| harness.append(&["a"], TIMEOUT).unwrap()).collect();
+    let sent: Vec<_> = (0..99).map(|_| harness.next_batch().0).collect();
+    for (offset, id) in (10..).zip(&sent[..84]) {
+        assert_eq!(harness.core.poll_transmit(), None);
+        harness.respond(*id, written_response(offset, 1, false));
+    }
+    let (_, Request::Append(newest)) = harness.next_request() else { panic!("not an append") };
+    assert_eq!(newest.first_unacked, sequences[84]);
+}
+
+#[test]
+fn only_16_writes_are_repeated_at_once_after_a_backoff() {
+    let mut harness = Harness::with_open_producer(SequenceMode::Internal, None);
+    let sequences: Vec<_> = (0..100).map(|_| harness.append(&["a"], TIMEOUT).unwrap()).collect();
+    let sent: Vec<_> = (0..99).map(|_| harness.next_batch().0).collect();
+    for (id, found) in sent.into_iter().zip(&sequences) {
+        harness.reject(id, Rejection::SequenceGap { expected: Sequence(0), found: *found });
+    }
+
+    harness.advance_time(Duration::from_secs(1));
+    (0..16).for_each(|_| _ = harness.next_batch());
+    assert_eq!(harness.core.poll_transmit(), None);
+}
+
+#[test]
 fn producers_share_the_in_flight_limit_round_robin() {
     let mut harness = Harness::with_open_producer(SequenceMode::Internal, None);
     let window = WRITES_IN_FLIGHT_MAX / 2;
-    let options = ProducerOptions { in_flight_batches_max: window, ..ProducerOptions::default() };
+    let options = ProducerOptions { window: SendWindow::Fixed(window), ..ProducerOptions::default() };
     let keys = [1, 2, 3].map(|producer| {
         let key =
             harness.core.open_anonymous_producer(harness.now, TIMEOUT, options, MonotonicInstant::NEVER);

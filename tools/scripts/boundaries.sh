@@ -35,7 +35,7 @@ for edges in no-dev normal,build,dev; do
 done
 
 release=$(features -p sequor --features full --edges no-dev)
-if grep -E 'fuzzing|test-util|test-transport' <<< "$release"; then
+if grep -E 'fuzzing|test-util|test-transport|^sequor-client .*[[,]testing' <<< "$release"; then
     echo "a release must not have the features for tests" >&2
     exit 1
 fi

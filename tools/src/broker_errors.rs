@@ -21,7 +21,12 @@ pub trait BrokerError: Error + 'static {
 /// Converts an error into the failure of a command, with its exit code and its causes.
 #[expect(clippy::needless_pass_by_value, reason = "it is the argument of `map_err`")]
 pub fn to_failure(error: impl BrokerError) -> CliError {
-    CliError::Message { exit: error.exit_code(), text: error.to_string(), causes: cause_messages(&error) }
+    CliError::Message {
+        exit: error.exit_code(),
+        text: error.to_string(),
+        causes: cause_messages(&error),
+        source: None,
+    }
 }
 
 impl BrokerError for ClusterError {

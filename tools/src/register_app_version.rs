@@ -78,7 +78,7 @@ pub(crate) async fn run(args: InstanceArgs, global: &GlobalArgs) -> Result<(), C
         cluster_wait_notice::with_outage_notices(&client, WaitNoticeDelay::Interactive, register).await?;
     let command = (args.supervision.build_command(&args.command), global);
     match supervisor::run_under_lease((client, lease.validity()), command, &mut interruptions, lease.revoke()).await {
-        Err(failure) if failure == supervisor::lock_lost_error() => Err(CliExitCode::Precondition.with_message(
+        Err(failure) if failure.is::<supervisor::LockLostError>() => Err(CliExitCode::Precondition.with_message(
             "the command was terminated: the lease of this instance was not renewed, so migrations no longer wait \
              for this application version",
         )),

@@ -797,6 +797,27 @@ async fn filtered_tail_overtaken_by_a_trim_fails_only_if_it_missed_a_record() {
 }
 
 #[test]
+fn command_that_fails_after_its_last_record_is_restarted() {
+    let cluster = Cluster::start_single();
+    let flags = ["consumer", "run", "g", "--until-end", "--max-attempts", "3", "--", "sh", "-c"];
+    let mut member =
+        cluster.command(&[&flags[..], &["[ -e failed ] && touch done; ! mkdir failed"]].concat());
+    assert!(member.current_dir(cluster.path("")).output().unwrap().status.success());
+    assert!(cluster.path("done").exists());
+}
+
+#[test]
+fn sigterm_closes_the_input_of_the_commands_of_partitions() {
+    let cluster = Cluster::start_single();
+    let run =
+        ["consumer", "run", "g", "--partitions", "1", "--", "sh", "-c", "trap '' TERM; touch started; cat"];
+    let mut member = cluster.command(&run).current_dir(cluster.path("")).spawn().unwrap();
+    wait_for("the command", || cluster.path("started").exists().then_some(()));
+    kill_process(Pid::from_child(&member), Signal::TERM).unwrap();
+    wait_for("the member to exit", || member.try_wait().unwrap());
+}
+
+#[test]
 fn members_share_partitions_and_rebalance() {
     let cluster = Cluster::start_single();
     let orders: Vec<_> = (0..300).map(|number| format!("order {number:03}")).collect();

@@ -54,6 +54,7 @@ mod run_once;
 mod stalled_stdout;
 mod supervisor;
 mod systemd_service;
+mod test_fixture;
 mod top;
 mod topics;
 mod transactions;

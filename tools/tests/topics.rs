@@ -48,12 +48,13 @@ fn commands_write_read_consume_and_manage_a_topic() {
     );
     assert_fails(
         &cluster,
-        ("append --topic orders --expect-offset 2", "d\n"),
+        ("append --topic orders --expect-offset 2 --topic-id 1", "d\n"),
         3,
         "would get offset 3, not 2",
     );
-    run_ok(&cluster, "append --topic orders --expect-offset 3", "d\n");
-    let script = "when\n end = 4 --topic orders\nthen\n append e --topic orders\n append f --topic audit\n";
+    run_ok(&cluster, "append --topic orders --expect-offset 3 --topic-id 1", "d\n");
+    let script = "when\n end = 4 --topic orders --topic-id 1\n\
+                  then\n append e --topic orders\n append f --topic audit\n";
     assert!(run_ok(&cluster, "kv txn", script).contains("topic offsets 4, 0"));
     assert_fails(&cluster, ("kv txn", script), 3, "the end offset of the topic is now 5");
 
@@ -101,6 +102,30 @@ fn commands_write_read_consume_and_manage_a_topic() {
     );
     run_ok(&cluster, "topic delete orders --yes", "");
     assert_fails(&cluster, ("topic describe orders", ""), 3, "does not exist");
+}
+
+#[test]
+fn conditional_append_notices_a_topic_that_was_deleted_and_created_again() {
+    let cluster = Cluster::start_single();
+    let describe_id = || {
+        let described = run_ok(&cluster, "topic describe a -o json", "");
+        serde_json::from_str::<Value>(&described).unwrap()["id"].as_u64().unwrap()
+    };
+    let script = |flags: &str| format!("when\n end = 1 --topic a{flags}\nthen\n append stale --topic a\n");
+    run_ok(&cluster, "append --topic a --expect-offset 0", "old\n");
+    let stale = format!(" --topic-id {}", describe_id());
+    run_ok(&cluster, "topic delete a --yes", "");
+    run_ok(&cluster, "append --topic a --expect-offset 0", "new\n");
+
+    for command in ["append --topic a --expect-offset 1", "append --atomic --topic a --expect-offset 1"] {
+        assert_fails(&cluster, (command, "stale\n"), 2, "sequor topic describe");
+        assert_fails(&cluster, (&format!("{command}{stale}"), "stale\n"), 3, "was deleted");
+    }
+    assert_fails(&cluster, ("kv txn", &script("")), 2, "sequor topic describe");
+    assert_fails(&cluster, ("kv txn", &script(&stale)), 3, &format!("its id is {}", describe_id()));
+
+    run_ok(&cluster, &format!("append --topic a --expect-offset 1 --topic-id {}", describe_id()), "next\n");
+    assert_eq!(run_ok(&cluster, "tail --topic a", ""), "new\nnext\n");
 }
 
 #[test]

@@ -252,7 +252,7 @@ async fn run_consumer(
     let mut value_bytes = 0;
     let mut batch_bytes = 0;
     while tail.position() < to {
-        let batch = connection::with_timeout(config.request_timeout, tail.next_batch()).await??;
+        let batch = connection::with_timeout(config.request_timeout, tail.next_raw_batch()).await??;
         batch_bytes += batch.batch.bytes().len() as u64;
         for record in batch.borrowed_records() {
             record_count += 1;

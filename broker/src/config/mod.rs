@@ -412,13 +412,14 @@ impl PartialConfig {
 
     /// Parses the text of the file at `path`.
     pub(crate) fn parse(path: &Path, text: &str) -> Result<Self, ConfigError> {
-        let mut layer: Self = toml::from_str(text).map_err(|error: toml::de::Error| match RETENTION_KEYS
-            .iter()
-            .find(|key| error.message().contains(&format!("unknown field `{key}`")))
-        {
-            Some(key) => ConfigError::LocalRetention { setting: format!("`{key}` in {}", path.display()) },
-            None => ConfigError::File { path: path.to_path_buf(), source: Box::new(error) },
-        })?;
+        let invalid = |error| ConfigError::File { path: path.to_path_buf(), source: Box::new(error) };
+        let table: toml::Table = toml::from_str(text).map_err(invalid)?;
+        if let Some(key) = RETENTION_KEYS.iter().find(|key| table.contains_key(**key)) {
+            return Err(ConfigError::LocalRetention { setting: format!("`{key}` in {}", path.display()) });
+        }
+
+        // Only an error from the text has a line number.
+        let mut layer: Self = toml::from_str(text).map_err(invalid)?;
         layer.resolve_relative_paths(path.parent().unwrap_or(Path::new("")));
         Ok(layer)
     }

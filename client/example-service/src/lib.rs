@@ -3,6 +3,10 @@
 //! ```text
 //!   PUT /orders/CART ──► any replica ──► topic shop/orders ──► one replica ──► topic shop/invoices
 //! ```
+//!
+//! `accounts.rs` adds event-sourced customer accounts.
+
+mod accounts;
 
 use axum::{
     Json, Router,
@@ -11,10 +15,10 @@ use axum::{
     response::{IntoResponse, Response},
     routing::put,
 };
-use futures_util::FutureExt as _;
+use futures_util::{FutureExt as _, TryFutureExt as _};
 use sequor_client::{
-    AppendError, BatchPushError, Client, Compare, Consumer, ConsumerError, IdAllocator, IdSequenceError, Kv,
-    KvError, Op, OpenProducerError, Producer, Record, Transaction,
+    AppendError, BatchPushError, Client, Compare, HandlerError, HandlerLoopError, IdAllocator,
+    IdSequenceError, Kv, KvError, Op, OpenProducerError, Producer, Record, TailRecord, Transaction,
 };
 use serde::{Deserialize, Serialize};
 use tokio::net::TcpListener;
@@ -48,6 +52,12 @@ struct Invoice {
 pub enum ShopError {
     #[error("this cart was already ordered with other content")]
     CartReused,
+    #[error("the account has too little credit, or this booking has another amount")]
+    BookingRejected,
+    #[error("cannot load the account")]
+    Load(#[from] sequor_client::LoadTopicError),
+    #[error("too many requests change this account at once")]
+    Contended(#[from] sequor_client::CallError),
     #[error("the order is too large")]
     TooLarge(#[from] BatchPushError),
     #[error("cannot allocate an order id")]
@@ -56,10 +66,10 @@ pub enum ShopError {
     Open(#[from] OpenProducerError),
     #[error("the order may not be recorded")]
     Append(#[from] AppendError),
-    #[error("cannot read the earlier order")]
+    #[error("cannot read the earlier order, or the booking may not be recorded")]
     Kv(#[from] KvError),
-    #[error("cannot bill orders")]
-    Consumer(#[from] ConsumerError),
+    #[error("a consumer has failed")]
+    Consumer(#[from] HandlerLoopError),
     #[error("a stored value is not the expected JSON")]
     Json(#[from] serde_json::Error),
     #[error("cannot serve HTTP")]
@@ -69,7 +79,7 @@ pub enum ShopError {
 impl IntoResponse for ShopError {
     fn into_response(self) -> Response {
         let status = match self {
-            Self::CartReused => StatusCode::CONFLICT,
+            Self::CartReused | Self::BookingRejected => StatusCode::CONFLICT,
             Self::TooLarge(_) => StatusCode::PAYLOAD_TOO_LARGE,
             // The caller repeats its request, which is safe even if the outcome is unknown.
             _ => StatusCode::SERVICE_UNAVAILABLE,
@@ -89,7 +99,7 @@ struct Shop {
 ///
 /// # Errors
 ///
-/// Fails if billing stops for another reason than an outage. The replica then takes no more orders.
+/// Fails if a consumer stops for another reason than an outage. The replica then takes no more orders.
 pub async fn serve(
     client: &Client,
     replica: &str,
@@ -103,12 +113,16 @@ pub async fn serve(
         kv: client.kv(),
     };
     let routes = Router::new().route("/orders/{cart}", put(place_order)).with_state(shop);
+    let routes = routes.merge(accounts::routes(client));
 
     let shutdown = shutdown.shared();
-    let billing =
-        client.consumer("shop-billing").topic(ORDERS).value(replica).run_until(shutdown.clone(), bill);
-    let http = async { Ok(axum::serve(listener, routes).with_graceful_shutdown(shutdown).await?) };
-    tokio::try_join!(http, billing)?;
+    let billing = client.consumer("shop-billing").topic(ORDERS).value(replica).handler_loop();
+    let billing = billing.max_attempts(5).until(shutdown.clone()).run_with_state(bill).err_into();
+    let credit = client.consumer("shop-credit").topic("account/*").value(replica).handler_loop();
+    let credit = credit.until(shutdown.clone()).run_with_state(accounts::project_total_credit).err_into();
+    let http =
+        async { Ok::<_, ShopError>(axum::serve(listener, routes).with_graceful_shutdown(shutdown).await?) };
+    tokio::try_join!(http, billing, credit)?;
     Ok(())
 }
 
@@ -137,21 +151,9 @@ async fn place_order(
     }
 }
 
-/// Writes an invoice for each order. After a takeover or an outage, the function starts again at the last commit.
-async fn bill(mut orders: Consumer) -> Result<(), ShopError> {
-    let mut number = orders.state().map_or(Ok(1), |state| serde_json::from_slice(state))?;
-    loop {
-        let batch = orders.next_batch(500).await?;
-        let mut invoices = Vec::new();
-        for record in &batch {
-            let order: Order = record.json()?;
-            let invoice = Invoice { number, order: order.id, cents: order.purchase.cents };
-            invoices.push(Record::json(&invoice)?.with_topic(INVOICES));
-            number += 1;
-        }
-
-        // One transaction writes the invoices, the next invoice number and the consumer offset.
-        orders.set_state(number.to_string());
-        orders.commit_with(&batch, invoices).await?;
-    }
+/// Returns the invoice of an order. One transaction writes it, the last invoice number and the consumer offset.
+async fn bill(record: TailRecord, last_number: u64) -> Result<([Record; 1], u64), HandlerError> {
+    let order: Order = record.json()?;
+    let invoice = Invoice { number: last_number + 1, order: order.id, cents: order.purchase.cents };
+    Ok(([Record::json(&invoice)?.with_topic(INVOICES)], invoice.number))
 }

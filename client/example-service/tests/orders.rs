@@ -31,12 +31,16 @@ impl Replica {
         Ok(Self { address, shutdown, task })
     }
 
-    /// Returns the HTTP status.
     async fn order(&self, cart: &str, cents: u64) -> TestResult<u16> {
-        let body = json!({ "item": "tea", "cents": cents }).to_string();
+        self.put(&format!("/orders/{cart}"), json!({ "item": "tea", "cents": cents })).await
+    }
+
+    /// Returns the HTTP status.
+    async fn put(&self, path: &str, body: Value) -> TestResult<u16> {
+        let body = body.to_string();
         let headers = format!("content-type: application/json\r\ncontent-length: {}\r\n", body.len());
         let mut stream = TcpStream::connect(self.address).await?;
-        stream.write_all(format!("PUT /orders/{cart} HTTP/1.0\r\n{headers}\r\n{body}").as_bytes()).await?;
+        stream.write_all(format!("PUT {path} HTTP/1.0\r\n{headers}\r\n{body}").as_bytes()).await?;
 
         let mut response = String::new();
         stream.read_to_string(&mut response).await?;
@@ -68,5 +72,30 @@ async fn repeated_order_is_billed_once_across_a_leader_crash_and_a_shutdown() ->
         let invoice: Value = invoices.recv().await?.json()?;
         assert_eq!([&invoice["number"], &invoice["cents"]], [number, cents]);
     }
+    second.stop().await
+}
+
+#[tokio::test]
+async fn concurrent_withdrawals_do_not_overdraw_an_account_and_the_projection_sums_all_accounts() -> TestResult
+{
+    let cluster = Cluster::start(1).await?;
+    let first = Replica::start(&cluster, "first").await?;
+    let second = Replica::start(&cluster, "second").await?;
+    assert_eq!(first.put("/accounts/1/deposit", json!(100)).await?, 201);
+    assert_eq!(second.put("/accounts/1/deposit", json!(100)).await?, 200);
+
+    let statuses =
+        tokio::try_join!(first.put("/accounts/1/a", json!(-70)), second.put("/accounts/1/b", json!(-70)))?;
+    assert!(matches!(statuses, (201, 409) | (409, 201)), "{statuses:?}");
+    first.stop().await?;
+    assert_eq!(second.put("/accounts/2/deposit", json!(1000)).await?, 201);
+
+    let client = Client::connect(&cluster.client_config()).await?;
+    let mut totals = client.tail_topic("shop/credit", 0).await?;
+    let mut total = 0;
+    while total < 500 {
+        total = totals.recv().await?.json::<i64>()?;
+    }
+    assert_eq!(total, 1030);
     second.stop().await
 }

@@ -14,7 +14,8 @@ use std::{slice, time::Duration};
 
 use bytes::Bytes;
 use sequor_client::{
-    CallError, Client, KeyValue, KvError, Lock, LockError, TailError, Transaction, WatchEvent, WriteOutcome,
+    CallError, Client, ErrorKind, KeyValue, KvError, Lock, LockError, TailError, Transaction, WatchEvent,
+    WriteOutcome,
     protocol::{Compare, CompareOp, KeyRange, Op, OpResult, RangeQuery, WatchQuery, limits::LOCK_SLOTS_MAX},
     stored::{KeyKind, Namespace, StoredValue, is_valid_object_name},
 };
@@ -83,6 +84,18 @@ pub enum RebootLockError {
 }
 
 impl RebootLockError {
+    /// Returns what the caller should do next.
+    #[must_use]
+    pub fn kind(&self) -> ErrorKind {
+        match self {
+            Self::Full { .. } | Self::DuplicateName { .. } => ErrorKind::FailedPrecondition,
+            Self::Lock(error) => error.kind(),
+            Self::Call(error) => error.kind(),
+            Self::Kv(error) => error.kind(),
+            Self::Watch(error) => error.kind(),
+        }
+    }
+
     /// Returns whether the slot was acquired or released.
     #[must_use]
     pub fn outcome(&self) -> WriteOutcome {

@@ -4,6 +4,7 @@
 
 mod client_outages;
 mod job_steps;
+mod name_arguments;
 mod run_once;
 mod scheduled_tasks;
 mod schedules;

@@ -1,4 +1,6 @@
-//! The conversion of an application's keys and values to bytes.
+//! The conversions of an application's keys, values and topic names.
+
+use std::{borrow::Cow, sync::Arc};
 
 use bytes::{Bytes, BytesMut};
 
@@ -34,3 +36,27 @@ macro_rules! impl_without_copy {
 }
 
 impl_without_copy!(Bytes, BytesMut, String, Vec<u8>, Box<[u8]>);
+
+/// The topic of a record: any string, or a reference to one. An `Arc<str>` is shared, and everything else is copied.
+pub trait IntoTopicName {
+    /// Converts the name.
+    fn into_topic_name(self) -> Arc<str>;
+}
+
+impl<T: AsRef<str> + ?Sized> IntoTopicName for &T {
+    fn into_topic_name(self) -> Arc<str> {
+        self.as_ref().into()
+    }
+}
+
+macro_rules! impl_for_owned_names {
+    ($($owned:ty),*) => {$(
+        impl IntoTopicName for $owned {
+            fn into_topic_name(self) -> Arc<str> {
+                self.into()
+            }
+        }
+    )*};
+}
+
+impl_for_owned_names!(Arc<str>, Box<str>, Cow<'_, str>, String);

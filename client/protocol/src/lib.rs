@@ -60,7 +60,7 @@ pub use error::*;
 pub use fence_scope::FenceScope;
 pub use host_name::parse_host_name_and_port;
 pub use ids::*;
-pub use into_bytes::IntoBytes;
+pub use into_bytes::{IntoBytes, IntoTopicName};
 pub use invalid_request::{InvalidRequestPart, ProtocolFeature};
 pub use key_ranges::KeyRanges;
 pub use kv::{KeyPage, KeyRange, KeyValue, RangeQuery};

@@ -19,7 +19,7 @@ use std::{ops::Range, sync::Arc};
 use bytes::{BufMut, Bytes, BytesMut};
 
 use super::{
-    IntoBytes, InvalidRequestPart, ProtocolFeature, Rejection,
+    IntoBytes, IntoTopicName, InvalidRequestPart, ProtocolFeature, Rejection,
     limits::{BATCH_BYTES_MAX, HEADER_NAME_BYTES_MAX, HEADERS_MAX, KEY_BYTES_MAX, check_limit},
 };
 
@@ -132,8 +132,8 @@ impl Record {
     /// A batch has one topic, and a producer keeps its records in order. So each change of the topic starts a new
     /// batch: send runs of records with the same topic if throughput matters.
     #[must_use]
-    pub fn with_topic(mut self, topic: impl Into<Arc<str>>) -> Self {
-        self.topic = Some(topic.into());
+    pub fn with_topic(mut self, topic: impl IntoTopicName) -> Self {
+        self.topic = Some(topic.into_topic_name());
         self
     }
 

@@ -13,8 +13,9 @@ from typing import TYPE_CHECKING
 
 from . import _native
 from ._handles import Batch, GroupRecord
+from ._key_transactions import Compare, Op, TransactResult
 from ._once import Done, OnceOptions, OnceResult, token
-from ._topics import DeletionEstimate, Retention, Topic
+from ._topics import DeletionEstimate, LoadedTopic, Retention, Topic
 from ._transactions import TransactionSummary
 from .client import (
     Acknowledgement,
@@ -54,6 +55,7 @@ __all__ = [
     "Batch",
     "Client",
     "Closed",
+    "Compare",
     "Conflict",
     "ConnectError",
     "ConsumeResult",
@@ -66,6 +68,7 @@ __all__ = [
     "Group",
     "GroupRecord",
     "Item",
+    "LoadedTopic",
     "Lock",
     "LockHeld",
     "LockLost",
@@ -73,6 +76,7 @@ __all__ = [
     "NotWritten",
     "OnceOptions",
     "OnceResult",
+    "Op",
     "PartlyWritten",
     "Producer",
     "Record",
@@ -84,6 +88,7 @@ __all__ = [
     "TaskSummary",
     "Timeout",
     "Topic",
+    "TransactResult",
     "Transaction",
     "TransactionSummary",
     "Unknown",

@@ -19,7 +19,7 @@ from contextlib import suppress
 from datetime import date, datetime, time, timedelta, timezone
 from decimal import Decimal
 from enum import Enum
-from functools import reduce
+from functools import cached_property, reduce
 from typing import Any, NamedTuple
 from weakref import WeakValueDictionary
 
@@ -218,7 +218,7 @@ def digest(value: object) -> bytes:
 
 
 def _canonical(value: Any) -> str:
-    """Returns a text that ignores what `==` ignores: order of keys, trailing zeros, and time zones."""
+    """Returns a text that has all contents of a value, except the order of keys, trailing zeros, and time zones."""
     cls = _class_of(value)
     if isinstance(value, Enum) and isinstance(value, str | int):
         return _canonical(value.value)
@@ -231,10 +231,12 @@ def _canonical(value: Any) -> str:
         return "{" + ",".join(sorted(f"{_canonical(key)}:{_canonical(item)}" for key, item in value.items())) + "}"
     if isinstance(value, set | frozenset):
         return "set(" + ",".join(sorted(map(_canonical, value))) + ")"
-    if isinstance(value, list | tuple):
+    if isinstance(value, list | tuple) and not hasattr(cls, "_make"):
         return "[" + ",".join(map(_canonical, value)) + "]"
     contents: object
-    if isinstance(value, Decimal) and value.is_finite():
+    if isinstance(value, type):
+        contents = value.__qualname__
+    elif isinstance(value, Decimal) and value.is_finite():
         sign, digits, exponent = value.as_tuple()
         significant = "".join(map(str, digits)).rstrip("0")
         contents = [sign, significant, int(exponent) + len(digits) - len(significant)] if significant else 0
@@ -242,10 +244,10 @@ def _canonical(value: Any) -> str:
         contents = value.astimezone(timezone.utc).isoformat()
     elif hasattr(cls, "get_secret_value"):
         contents = value.get_secret_value()
-    elif (kind := _kind(cls)).split is _split_model:
-        contents = _split_model(value)[:2]
-    elif kind.build is _build_dataclass:
-        contents = {it.name: getattr(value, it.name) for it in dataclasses.fields(value) if it.compare}
+    elif (kind := _kind(cls)).build is _build_dataclass:
+        # A cached property follows from the other attributes, and exists only once it has been read.
+        attributes = kind.split(value).items()
+        contents = {name: it for name, it in attributes if not isinstance(getattr(cls, name, None), cached_property)}
     else:
         contents = kind.split(value)
     return f"{cls.__name__}({_canonical(contents)})"

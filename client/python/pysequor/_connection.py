@@ -148,7 +148,7 @@ def process_name() -> str:
 
 def with_self_hint(held: LockHeld) -> LockHeld:
     """Adds a hint if this process is the holder, as happens when a notebook cell is run again."""
-    return LockHeld(f"{held}: the holder is this process") if process_name() in str(held) else held
+    return LockHeld(f"{held}: the holder is this process") if process_name() in held._holders else held
 
 
 def _forward_logs(descriptor: int) -> None:

@@ -8,8 +8,8 @@ from typing import Any, Generic, TypeVar
 
 from . import _native
 from ._connection import ClientBase, ProcessConnection
-from ._wait import wait
-from .errors import Closed, Conflict, Error, LockLost, Superseded
+from ._wait import to_seconds, wait
+from .errors import Closed, Conflict, Error, LockLost, Superseded, Timeout
 from .values import Data, DeadLetter, Duration, Item, Record, Row, TailRecord, TaskSummary
 
 R = TypeVar("R")
@@ -167,11 +167,27 @@ class Batch(list[TailRecord], Generic[R]):
         return self._commit(self._last, results, state)
 
 
+def to_timeout(timeout: Duration | None) -> float | None:
+    """Converts a reader's timeout to seconds. Another thread reads the records, so no read could succeed in 0 s."""
+    if (seconds := to_seconds(timeout)) is not None and not seconds > 0:
+        raise ValueError(f"a timeout must be None or more than 0 seconds, not {seconds}")
+    return seconds
+
+
+def join_timed_out(name: str, seconds: float | None) -> Timeout:
+    return Timeout(f"this process did not become the active member of the group {name} within {seconds} s")
+
+
 class ReaderBase(Handle):
-    def __init__(self, client: ClientBase, name: str, native: _native.Reader, follows: bool) -> None:
+    def __init__(
+        self, client: ClientBase, name: str, native: _native.Reader, follows: bool, timeout: float | None
+    ) -> None:
         super().__init__(client, name)
-        self._inner, self._follows = native, follows
+        self._inner, self._follows, self._timeout = native, follows, timeout
         self._is_closed = False
+
+    def _timed_out(self) -> Timeout:
+        return Timeout(f"{self.name} got no record within {self._timeout} s")
 
     def _take(self, max_records: int) -> list[Row]:
         """Returns the buffered records without waiting."""
@@ -189,9 +205,15 @@ class ReaderBase(Handle):
 
 class GroupBase(ReaderBase):
     def __init__(
-        self, client: ClientBase, name: str, joined: tuple[_native.Reader, bytes | None], follows: bool, state: Any
+        self,
+        client: ClientBase,
+        name: str,
+        joined: tuple[_native.Reader, bytes | None],
+        follows: bool,
+        timeout: float | None,
+        state: Any,
     ) -> None:
-        super().__init__(client, name, joined[0], follows)
+        super().__init__(client, name, joined[0], follows, timeout)
         self._connection.held.add(self)
         self._state = json.dumps(state).encode() if joined[1] is None else joined[1]
         self._first_uncommitted = 0

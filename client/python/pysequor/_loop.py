@@ -75,6 +75,19 @@ async def wait_with_timeout(call: _native.Call, timeout: Duration | None) -> boo
         waiting.cancel()
 
 
+async def wait_or_raise(call: _native.Call, timeout: float | None, timed_out: Callable[[], Exception]) -> Any:
+    """Returns a call's result. After `timeout`, cancels the call and raises `timed_out()`."""
+    if timeout is None:
+        return await wait(call, identity)
+    try:
+        if not await wait_with_timeout(call, timeout):
+            raise timed_out()
+    except BaseException:
+        call.cancel()
+        raise
+    return call.result()
+
+
 class CancelOnLoss:
     """Cancels the current task when a lock is lost, as `asyncio.timeout` does when it expires."""
 

@@ -2,7 +2,7 @@
 
 import inspect
 import logging
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection
 from contextlib import suppress
 from dataclasses import dataclass
 from datetime import datetime
@@ -13,7 +13,8 @@ from . import _codec, _native
 from ._active import ActiveWork, enclosing_work
 from ._connection import ClientBase, process_name
 from ._handles import to_datetime
-from ._steps import Steps, UserFunction, check_callable, signature
+from ._steps import Steps, UserFunction, check_callable
+from ._work_digest import digest_work, flatten
 from .errors import Error, LockLost, NoResult, UnknownOutcome
 from .values import Duration
 
@@ -43,7 +44,7 @@ class OnceOptions(TypedDict, total=False):
     ignore_result: bool
     """Whether a call that finds the task done gets None, and never `NoResult`."""
     ignore: Collection[str]
-    """The parameters whose arguments may differ between calls, such as a connection. `self` and `cls` always may."""
+    """The parameters and captured variables that may differ between calls, such as a connection or `self`."""
     work_name: str
     """The name that identifies the work, for a function that was renamed. Default: the function's name."""
 
@@ -128,36 +129,6 @@ def _namespace(function: Callable[..., object]) -> dict[str, Any]:
     return getattr(inspect.unwrap(function), "__globals__", {})
 
 
-def _digest(work: "partial[object]", ignore: Collection[str]) -> bytes:
-    """Returns the digest of a call's arguments, however they were passed."""
-    arguments: Mapping[str, object]
-    try:
-        declared = signature(work.func)
-        bound = declared.bind(*work.args, **work.keywords).arguments
-    except (TypeError, ValueError):
-        # A built-in function may have no signature, and a decorator may supply some of the arguments.
-        arguments = {str(index): value for index, value in enumerate(work.args)} | work.keywords
-    else:
-        if unknown := set(ignore) - declared.parameters.keys():
-            raise TypeError(f"`ignore` names {min(unknown)!r}, which is not a parameter of the work")
-        # Defaults are left out, so that a new optional parameter does not conflict with earlier calls.
-        arguments = {key: it for key, it in bound.items() if not _is_default(it, declared.parameters[key].default)}
-    digests = {}
-    for key in arguments.keys() - {"self", "cls", *ignore}:
-        try:
-            digests[key] = _codec.digest(arguments[key])
-        except TypeError as error:
-            advice = f"If it does not identify the work, pass `ignore=[{key!r}]`"
-            raise TypeError(f"`once` cannot compare the argument {key!r}: {error}. {advice}") from None
-    return _codec.digest(digests)
-
-
-def _is_default(value: object, default: object) -> bool:
-    with suppress(TypeError):
-        return value is default or (type(value) is type(default) and _codec.digest(value) == _codec.digest(default))
-    return False
-
-
 class OnceCall:
     """One call. The constructor raises for every mistake that can be found before the work starts."""
 
@@ -171,9 +142,8 @@ class OnceCall:
         if check is not None:
             check_callable(check, allow_async=allow_async)
         self.name, self.work, self.check, self.options = name, work, check, options
-        # `partial` flattens a nested `partial`.
-        self.function = (bound := partial(work)).func
-        self._current_digest: Callable[[], bytes] = partial(_digest, bound, options.get("ignore", ()))
+        self.function = (bound := flatten(work)).func
+        self._current_digest: Callable[[], bytes] = partial(digest_work, bound, options.get("ignore", ()))
         if arguments is not MISSING:
             self._current_digest = partial(_codec.digest, arguments)
         self.digest = self._current_digest()

@@ -6,9 +6,10 @@ from datetime import datetime, timedelta
 from typing import Literal
 
 from ._handles import to_datetime
+from .values import Row, TailRecord
 
 Limits = tuple[int | None, int | None] | None
-TopicRow = tuple[str, int, int, Limits, int, int | None, Limits, str | None]
+TopicRow = tuple[str, int, int, Limits, int, int | None, Limits, str | None, int]
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,6 +46,20 @@ class Topic:
     """The retention that applies. It is never "inherit"."""
     retention_rule: str | None
     """The pattern of the rule that the topic inherits, or None if it has its own retention."""
+    id: int
+    """A topic that is deleted and created again has another id."""
+
+
+@dataclass(frozen=True, slots=True)
+class LoadedTopic:
+    """All records of a topic at one point in time, such as the events of an entity."""
+
+    name: str
+    id: int | None
+    """None if the topic did not exist."""
+    end: int
+    """The offset of the next record."""
+    records: list[TailRecord]
 
 
 @dataclass(frozen=True, slots=True)
@@ -87,9 +102,9 @@ def _to_retention(limits: Limits) -> TopicRetention:
 
 
 def to_topic(row: TopicRow) -> Topic:
-    name, first, end, own, size, written, effective, rule = row
+    name, first, end, own, size, written, effective, rule, id = row
     last_write = None if written is None else to_datetime(written)
-    return Topic(name, first, end, _to_retention(own), size, last_write, _to_retention(effective), rule)
+    return Topic(name, first, end, _to_retention(own), size, last_write, _to_retention(effective), rule, id)
 
 
 def to_optional_topic(row: TopicRow | None) -> Topic | None:
@@ -98,3 +113,8 @@ def to_optional_topic(row: TopicRow | None) -> Topic | None:
 
 def to_topics(rows: list[TopicRow]) -> list[Topic]:
     return [to_topic(row) for row in rows]
+
+
+def to_loaded_topic(row: tuple[str, int | None, int, list[Row]]) -> LoadedTopic:
+    name, id, end, records = row
+    return LoadedTopic(name, id, end, [TailRecord(*record) for record in records])

@@ -106,9 +106,13 @@ def _wait_event(event: threading.Event, timeout: float | None) -> None:
     event.clear()
 
 
-def wait_for_result(call: _native.Call) -> Any:
+def wait_for_result(
+    call: _native.Call, timeout: float | None = None, timed_out: Callable[[], Exception] = TimeoutError
+) -> Any:
+    """Returns a call's result. After `timeout`, cancels the call and raises `timed_out()`."""
     try:
-        wait(call)
+        if not wait(call, timeout):
+            raise timed_out()
     except BaseException:
         call.cancel()
         raise

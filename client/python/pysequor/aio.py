@@ -18,17 +18,30 @@ from ._consume import ConsumeCall, Results
 from ._decorator import AsyncDecorator, Key, decorate, is_decorator_form
 from ._election import ElectedProducerBase, ElectionCall
 from ._handles import READ_BATCH_RECORDS, Batch, GroupRecord
-from ._loop import CancelOnLoss, discard, drive, drive_once, identity, run_on_loop, run_to_end, wait_with_timeout
+from ._key_transactions import Compare, ConditionalAppendCall, Op, TransactCall, TransactResult
+from ._loop import (
+    CancelOnLoss,
+    discard,
+    drive,
+    drive_once,
+    identity,
+    run_on_loop,
+    run_to_end,
+    wait_or_raise,
+    wait_with_timeout,
+)
 from ._loop import wait as _wait
 from ._once import MISSING, CheckAnswer, OnceCall, OnceOptions, OnceResult, to_resolution
 from ._steps import check_callable
 from ._threads import ThreadScope
 from ._topics import (
     DeletionEstimate,
+    LoadedTopic,
     Topic,
     TopicRetention,
     to_estimates,
     to_limits,
+    to_loaded_topic,
     to_optional_topic,
     to_rule_prefix,
     to_rules,
@@ -151,6 +164,17 @@ class Client(ClientBase, _Closeable):
         """Atomically adds to a counter, which starts at 0. Returns the new value."""
         return _wait(self._connection.native.add(key, by), int)
 
+    def transact(
+        self, *, when: Iterable[Compare] = (), then: Iterable[Op] = (), otherwise: Iterable[Op] = ()
+    ) -> Pending[TransactResult]:
+        """Atomically executes `then` if all compares hold, and else `otherwise`. A failed compare is not an error.
+
+        The result is true if all compares held. A transaction has at most 960 KiB, and writes each key at most once:
+        any other raises `NotWritten`. After `Unknown`, one of the branches may be executed.
+        """
+        transaction = TransactCall(self._connection.native, when, then, otherwise)
+        return _wait(transaction.call, transaction.to_result)
+
     def allocate_ids(
         self, name: str, count: int = 1, *, start: int = 0, must_exist: bool = False, idempotency_key: str | None = None
     ) -> Pending[range]:
@@ -174,6 +198,21 @@ class Client(ClientBase, _Closeable):
     def append(self, record: Data | Record) -> Pending[int]:
         """Appends a record with an anonymous producer, and returns its offset. Any number of processes can do so."""
         return _wait(_with_capacity(self._connection.appender).send(record), int)
+
+    def load_topic(self, name: str) -> Pending[LoadedTopic]:
+        """Reads all records of a topic, from offset 0 to its current end. A topic that does not exist has none.
+
+        Raises `Error` if the topic's first records are removed, and `ValueError` if the name is invalid or has a `*`.
+        """
+        return _wait(self._connection.native.load_topic(name), to_loaded_topic, self)
+
+    def append_if_unchanged(self, topic: LoadedTopic | Topic, records: Iterable[Data | Record]) -> Pending[range]:
+        """Appends up to 960 KiB atomically to the topic that `load_topic` or `topic` returned. Returns their offsets.
+
+        Raises `Conflict` if the topic has got another record since then, or if it was deleted with its records.
+        """
+        append = ConditionalAppendCall(self._connection.native, topic, records)
+        return _wait(append.call, append.to_offsets)
 
     def append_once(self, name: str, records: Iterable[Data | Record]) -> Pending[AppendOnceResult]:
         """Appends records idempotently: repeated calls write each record once. After any exception, retry the call.
@@ -317,6 +356,7 @@ class Client(ClientBase, _Closeable):
         keys: Data | None = None,
         follow: bool = True,
         skip_trimmed: bool = False,
+        timeout: Duration | None = None,
     ) -> "_TailContext":
         """Reads the log from the offset `start`, or from its first record.
 
@@ -327,12 +367,15 @@ class Client(ClientBase, _Closeable):
 
         A tail fails if records are removed before it has read them. With `skip_trimmed`, a tail of the log or of a
         prefix such as `account/*` continues with the remaining records.
+
+        Iteration raises `Timeout` if no record arrives within `timeout`, which must be above 0. It can then continue.
         """
+        seconds = _handles.to_timeout(timeout)
 
         async def opening() -> Tail:
             call = self._connection.native.tail(start, (producer, keys, topic), follow, skip_trimmed)
             native = await _wait(call, identity)
-            return Tail(self, "the tail", native, follow)
+            return Tail(self, "the tail", native, follow, seconds)
 
         return _TailContext(opening)
 
@@ -347,22 +390,27 @@ class Client(ClientBase, _Closeable):
         state: Any = None,
         skip_trimmed: bool = False,
         ttl: Duration = 10,
+        timeout: Duration | None = None,
+        join_timeout: Duration | None = None,
     ) -> AwaitableContext["Group"]:
         """Joins a consumer group, which processes each record once. Waits until this process is the active member.
 
-        The filters and `follow` are as in `tail`. `state` is the initial state, until a `commit` sets one. For
-        retries, dead letters and partitions, use `consume`.
+        Raises `Timeout` if that takes longer than `join_timeout`. The filters, `follow` and `timeout` are as in `tail`.
+        `state` is the initial state, until a `commit` sets one. For retries, dead letters and partitions, use
+        `consume`.
 
         If records are trimmed before the group has processed them, it raises `Error`. With `skip_trimmed`, it logs a
         warning with their offsets, and continues.
         """
+        seconds, join_seconds = _handles.to_timeout(timeout), _handles.to_timeout(join_timeout)
 
         async def opening() -> Group:
-            joined = await _wait(
+            joined = await wait_or_raise(
                 self._connection.native.group(name, (producer, keys, topic), follow, skip_trimmed, ttl, process_name()),
-                identity,
+                join_seconds,
+                partial(_handles.join_timed_out, name, join_seconds),
             )
-            return Group(self, name, joined, follow, state)
+            return Group(self, name, joined, follow, seconds, state)
 
         return AwaitableContext(opening)
 
@@ -494,7 +542,7 @@ class Client(ClientBase, _Closeable):
 
         `key` gives each call its name: a format string over the parameters, or a function of them. A name has at most
         249 bytes. Later calls return the stored result. `client.once(name, work)` runs a function without parameters,
-        and returns a `OnceResult`. Its arguments are those of a `partial`, or `arguments`.
+        and returns a `OnceResult`. Its arguments are those of a `partial`, or `arguments`, which a lambda requires.
 
         If the work raises an exception or its process dies, its outcome is unknown. It runs again only if `check`
         returns False after the `grace` period, if `retry_on` declares the failure safe, or after `resolve_task`.
@@ -508,7 +556,7 @@ class Client(ClientBase, _Closeable):
         Raises the work's exception, and:
 
         - `UnknownOutcome` if the outcome of an earlier attempt is unknown.
-        - `Conflict` if the name was used for another function or other arguments.
+        - `Conflict` if the name was used for another function, or other arguments or captured variables.
         - `LockHeld` if another caller is still running the work after `wait`.
         - `NoResult` if the work is done, but its result is not stored.
         - `LockLost` if the lock was lost, and `Unknown` if the work is done but that may not be recorded.
@@ -722,7 +770,8 @@ class _Reader(_handles.ReaderBase, _Closeable):
     async def _rows(self, max_records: int) -> list[Row]:
         try:
             while not (rows := self._take(max_records)):
-                if not await _wait(self._inner.fill(max(max_records, READ_BATCH_RECORDS)), bool):
+                filling = self._inner.fill(max(max_records, READ_BATCH_RECORDS))
+                if not await wait_or_raise(filling, self._timeout, self._timed_out):
                     raise StopAsyncIteration
         except Closed:
             if self._follows:
@@ -736,7 +785,7 @@ class _Reader(_handles.ReaderBase, _Closeable):
             await _wait(closing, discard)
 
 
-class _RecordIterator(AsyncIterator[T]):
+class _BatchIterator(AsyncIterator[T]):
     """An async iterator that, unlike a generator, remains usable after a wait is cancelled."""
 
     def __init__(self, reader: _Reader, max_records: int, convert: Callable[[list[Row]], T]) -> None:
@@ -750,11 +799,14 @@ class Tail(_Reader):
     """An iterator over the log. It yields each record once, in order."""
 
     def __aiter__(self) -> AsyncIterator[TailRecord]:
-        return _RecordIterator(self, 1, lambda rows: TailRecord(*rows[0]))
+        return self
+
+    async def __anext__(self) -> TailRecord:
+        return TailRecord(*(await self._rows(1))[0])
 
     def batches(self, max_records: int = READ_BATCH_RECORDS) -> AsyncIterator[list[TailRecord]]:
         """Yields lists of up to `max_records` records. Waits only for the first record of each list."""
-        return _RecordIterator(self, max_records, lambda rows: [TailRecord(*row) for row in rows])
+        return _BatchIterator(self, max_records, lambda rows: [TailRecord(*row) for row in rows])
 
 
 class _TailContext(AwaitableContext[Tail]):
@@ -778,11 +830,14 @@ class Group(_handles.GroupBase, _Reader):
     """
 
     def __aiter__(self) -> AsyncIterator[GroupRecord[Pending[None]]]:
-        return _RecordIterator(self, 1, lambda rows: GroupRecord(*rows[0], self._commit))
+        return self
+
+    async def __anext__(self) -> GroupRecord[Pending[None]]:
+        return GroupRecord(*(await self._rows(1))[0], self._commit)
 
     def batches(self, max_records: int = 500) -> AsyncIterator[Batch[Pending[None]]]:
         """Yields batches of up to `max_records` records. Waits only for the first record of each batch."""
-        return _RecordIterator(self, max_records, lambda rows: Batch([TailRecord(*row) for row in rows], self._commit))
+        return _BatchIterator(self, max_records, lambda rows: Batch([TailRecord(*row) for row in rows], self._commit))
 
     def _commit(self, last: int, results: Iterable[Data | Record], state: Any) -> Pending[None]:
         call, state = self._begin_commit(last, results, state)

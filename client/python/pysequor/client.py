@@ -13,14 +13,17 @@ from ._consume import ConsumeCall, Results
 from ._decorator import Decorator, Key, decorate, is_decorator_form
 from ._election import ElectedProducerBase, ElectionCall
 from ._handles import READ_BATCH_RECORDS, Batch, GroupRecord
+from ._key_transactions import Compare, ConditionalAppendCall, Op, TransactCall, TransactResult
 from ._once import MISSING, CheckAnswer, OnceCall, OnceOptions, OnceResult, to_resolution
 from ._steps import check_callable
 from ._topics import (
     DeletionEstimate,
+    LoadedTopic,
     Topic,
     TopicRetention,
     to_estimates,
     to_limits,
+    to_loaded_topic,
     to_optional_topic,
     to_rule_prefix,
     to_rules,
@@ -116,6 +119,17 @@ class Client(ClientBase, _Closeable):
         """Atomically adds to a counter, which starts at 0. Returns the new value."""
         return int(_wait(self._connection.native.add(key, by)))
 
+    def transact(
+        self, *, when: Iterable[Compare] = (), then: Iterable[Op] = (), otherwise: Iterable[Op] = ()
+    ) -> TransactResult:
+        """Atomically executes `then` if all compares hold, and else `otherwise`. A failed compare is not an error.
+
+        The result is true if all compares held. A transaction has at most 960 KiB, and writes each key at most once:
+        any other raises `NotWritten`. After `Unknown`, one of the branches may be executed.
+        """
+        transaction = TransactCall(self._connection.native, when, then, otherwise)
+        return transaction.to_result(_wait(transaction.call))
+
     def allocate_ids(
         self, name: str, count: int = 1, *, start: int = 0, must_exist: bool = False, idempotency_key: str | None = None
     ) -> range:
@@ -139,6 +153,21 @@ class Client(ClientBase, _Closeable):
     def append(self, record: Data | Record) -> int:
         """Appends a record with an anonymous producer, and returns its offset. Any number of processes can do so."""
         return int(_wait(_with_capacity(self._connection.appender).send(record)))
+
+    def load_topic(self, name: str) -> LoadedTopic:
+        """Reads all records of a topic, from offset 0 to its current end. A topic that does not exist has none.
+
+        Raises `Error` if the topic's first records are removed, and `ValueError` if the name is invalid or has a `*`.
+        """
+        return to_loaded_topic(_wait(self._connection.native.load_topic(name)))
+
+    def append_if_unchanged(self, topic: LoadedTopic | Topic, records: Iterable[Data | Record]) -> range:
+        """Appends up to 960 KiB atomically to the topic that `load_topic` or `topic` returned. Returns their offsets.
+
+        Raises `Conflict` if the topic has got another record since then, or if it was deleted with its records.
+        """
+        append = ConditionalAppendCall(self._connection.native, topic, records)
+        return append.to_offsets(_wait(append.call))
 
     def append_once(self, name: str, records: Iterable[Data | Record]) -> AppendOnceResult:
         """Appends records idempotently: repeated calls write each record once. After any exception, retry the call.
@@ -263,6 +292,7 @@ class Client(ClientBase, _Closeable):
         keys: Data | None = None,
         follow: bool = True,
         skip_trimmed: bool = False,
+        timeout: Duration | None = None,
     ) -> "Tail":
         """Reads the log from the offset `start`, or from its first record.
 
@@ -273,9 +303,12 @@ class Client(ClientBase, _Closeable):
 
         A tail fails if records are removed before it has read them. With `skip_trimmed`, a tail of the log or of a
         prefix such as `account/*` continues with the remaining records.
+
+        Iteration raises `Timeout` if no record arrives within `timeout`, which must be above 0. It can then continue.
         """
+        seconds = _handles.to_timeout(timeout)
         native = _wait(self._connection.native.tail(start, (producer, keys, topic), follow, skip_trimmed))
-        return Tail(self, "the tail", native, follow)
+        return Tail(self, "the tail", native, follow, seconds)
 
     def group(
         self,
@@ -288,19 +321,22 @@ class Client(ClientBase, _Closeable):
         state: Any = None,
         skip_trimmed: bool = False,
         ttl: Duration = 10,
+        timeout: Duration | None = None,
+        join_timeout: Duration | None = None,
     ) -> "Group":
         """Joins a consumer group, which processes each record once. Waits until this process is the active member.
 
-        The filters and `follow` are as in `tail`. `state` is the initial state, until a `commit` sets one. For
-        retries, dead letters and partitions, use `consume`.
+        Raises `Timeout` if that takes longer than `join_timeout`. The filters, `follow` and `timeout` are as in `tail`.
+        `state` is the initial state, until a `commit` sets one. For retries, dead letters and partitions, use
+        `consume`.
 
         If records are trimmed before the group has processed them, it raises `Error`. With `skip_trimmed`, it logs a
         warning with their offsets, and continues.
         """
-        joined = _wait(
-            self._connection.native.group(name, (producer, keys, topic), follow, skip_trimmed, ttl, process_name())
-        )
-        return Group(self, name, joined, follow, state)
+        seconds, join_seconds = _handles.to_timeout(timeout), _handles.to_timeout(join_timeout)
+        call = self._connection.native.group(name, (producer, keys, topic), follow, skip_trimmed, ttl, process_name())
+        joined = _wait(call, join_seconds, partial(_handles.join_timed_out, name, join_seconds))
+        return Group(self, name, joined, follow, seconds, state)
 
     def consume(
         self,
@@ -413,7 +449,7 @@ class Client(ClientBase, _Closeable):
 
         `key` gives each call its name: a format string over the parameters, or a function of them. A name has at most
         249 bytes. Later calls return the stored result. `client.once(name, work)` runs a function without parameters,
-        and returns a `OnceResult`. Its arguments are those of a `partial`, or `arguments`.
+        and returns a `OnceResult`. Its arguments are those of a `partial`, or `arguments`, which a lambda requires.
 
         If the work raises an exception or its process dies, its outcome is unknown. It runs again only if `check`
         returns False after the `grace` period, if `retry_on` declares the failure safe, or after `resolve_task`.
@@ -425,7 +461,7 @@ class Client(ClientBase, _Closeable):
         Raises the work's exception, and:
 
         - `UnknownOutcome` if the outcome of an earlier attempt is unknown.
-        - `Conflict` if the name was used for another function or other arguments.
+        - `Conflict` if the name was used for another function, or other arguments or captured variables.
         - `LockHeld` if another caller is still running the work after `wait`.
         - `NoResult` if the work is done, but its result is not stored.
         - `LockLost` if the lock was lost, and `Unknown` if the work is done but that may not be recorded.
@@ -637,17 +673,17 @@ class Lock(_handles.LockBase):
 
 
 class _Reader(_handles.ReaderBase, _Closeable):
-    def _rows(self, max_records: int) -> Iterator[list[Row]]:
+    def _rows(self, max_records: int) -> list[Row]:
         try:
-            while True:
-                if rows := self._take(max_records):
-                    yield rows
-                elif not _wait(self._inner.fill(max(max_records, READ_BATCH_RECORDS))):
-                    return
+            while not (rows := self._take(max_records)):
+                if not _wait(self._inner.fill(max(max_records, READ_BATCH_RECORDS)), self._timeout, self._timed_out):
+                    raise StopIteration
         except Closed:
+            if self._follows:
+                raise StopIteration from None
             # A bounded read must report that it did not reach its end offset.
-            if not self._follows:
-                raise
+            raise
+        return rows
 
     def close(self) -> None:
         """Closes the reader, which ends iteration in all threads. A group's next member takes over immediately."""
@@ -659,11 +695,15 @@ class Tail(_Reader):
     """An iterator over the log. It yields each record once, in order."""
 
     def __iter__(self) -> Iterator[TailRecord]:
-        return (TailRecord(*row) for (row,) in self._rows(1))
+        return self
+
+    def __next__(self) -> TailRecord:
+        return TailRecord(*self._rows(1)[0])
 
     def batches(self, max_records: int = READ_BATCH_RECORDS) -> Iterator[list[TailRecord]]:
         """Yields lists of up to `max_records` records. Waits only for the first record of each list."""
-        return ([TailRecord(*row) for row in rows] for rows in self._rows(max_records))
+        # Unlike a generator, this iterator remains usable after `Timeout`.
+        return iter(lambda: [TailRecord(*row) for row in self._rows(max_records)], None)
 
 
 class Group(_handles.GroupBase, _Reader):
@@ -673,11 +713,14 @@ class Group(_handles.GroupBase, _Reader):
     """
 
     def __iter__(self) -> Iterator[GroupRecord[None]]:
-        return (GroupRecord(*row, self._commit) for (row,) in self._rows(1))
+        return self
+
+    def __next__(self) -> GroupRecord[None]:
+        return GroupRecord(*self._rows(1)[0], self._commit)
 
     def batches(self, max_records: int = 500) -> Iterator[Batch[None]]:
         """Yields batches of up to `max_records` records. Waits only for the first record of each batch."""
-        return (Batch([TailRecord(*row) for row in rows], self._commit) for rows in self._rows(max_records))
+        return iter(lambda: Batch([TailRecord(*row) for row in self._rows(max_records)], self._commit), None)
 
     def _commit(self, last: int, results: Iterable[Data | Record], state: Any) -> None:
         call, state = self._begin_commit(last, results, state)

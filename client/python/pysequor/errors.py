@@ -49,11 +49,13 @@ class Closed(NotWritten):
 
 
 class Timeout(Error, TimeoutError):
-    """A read got no response within the request timeout. It is safe to retry."""
+    """A read got no response within the request timeout, or a reader's `timeout` has passed. It is safe to retry."""
 
 
 class LockHeld(Error):
     """Another client holds the lock or is running the `once` task, and `wait` has expired."""
+
+    _holders: "tuple[str, ...] | list[str]" = ()
 
 
 class LockLost(Error):
@@ -73,4 +75,4 @@ class UnknownOutcome(Unknown):
 
 
 class NoResult(Error, LookupError):
-    """The work of `once` is done, but its result is not stored."""
+    """The work of `once` is done or a transaction was executed, but the result is not available."""

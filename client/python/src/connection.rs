@@ -21,6 +21,7 @@ use crate::{
     election::Term,
     error::{BindingError, ExceptionKind, is_fenced},
     group_member::{ConsumeOptions, GroupMember},
+    key_transaction::{BranchArg, CompareArg, to_result_tuple, to_transaction},
     lock::Lock,
     log_forwarding::LogSink,
     once::{self, OnceOptions, to_task_tuple},
@@ -167,6 +168,22 @@ impl Connection {
 
     fn add(&self, key: BytesArg, by: i64) -> PyResult<Call> {
         self.0.spawn_write(|_, runtime| async move { Ok(runtime.client.kv().await?.add(key.0, by).await?) })
+    }
+
+    fn transact(&self, when: Vec<CompareArg>, then: BranchArg, otherwise: BranchArg) -> PyResult<Call> {
+        let transaction = to_transaction(when, then, otherwise)?;
+        self.0.spawn_write(|_, runtime| async move {
+            Ok(to_result_tuple(runtime.client.kv().await?.transact(transaction).await?))
+        })
+    }
+
+    /// Returns the fields of a `pysequor.LoadedTopic`.
+    fn load_topic(&self, name: String) -> PyResult<Call> {
+        self.0.spawn_cancellable(|_, runtime| async move {
+            let loaded = runtime.client.client().await?.load_topic(&name).await.map_err(topic::from_load)?;
+            let records: Vec<_> = loaded.records.into_iter().map(to_record_tuple).collect();
+            Ok((loaded.name, loaded.id.map(|id| id.0), loaded.end.0, records))
+        })
     }
 
     /// Returns the first id and the exclusive end of the range.
@@ -445,7 +462,7 @@ impl Connection {
                 ttl,
                 member,
             );
-            GroupMember::start(&runtime, name, builder, topic.as_deref(), options).await
+            GroupMember::start(&runtime, builder, topic.as_deref(), options).await
         })
     }
 

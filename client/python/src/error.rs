@@ -4,8 +4,8 @@ use std::{error::Error, iter};
 
 use pyo3::{exceptions::PyValueError, prelude::*};
 use sequor_client::{
-    AppendError, AppendOnceError, CallError, ConsumerError, ElectionError, IdSequenceError, KvError,
-    LockError, TailError, WriteOutcome, protocol::Rejection,
+    AppendError, AppendOnceError, CallError, ConsumerError, ElectionError, ErrorKind, IdSequenceError,
+    KvError, LockError, TailError, WriteOutcome, format_error_chain, protocol::Rejection,
 };
 use sequor_jobs::{TaskError, TaskUpdateError, UnknownOutcome};
 
@@ -38,11 +38,13 @@ pub(crate) struct BindingError {
     pub(crate) written: Option<usize>,
     /// For [`ExceptionKind::UnknownOutcome`]: what is known about the task's last attempt.
     pub(crate) task: Option<Box<UnknownOutcome>>,
+    /// For [`ExceptionKind::LockHeld`]: the descriptions of the holders.
+    pub(crate) holders: Vec<String>,
 }
 
 impl BindingError {
     pub(crate) fn new(kind: ExceptionKind, text: impl Into<String>) -> Self {
-        Self { kind, text: text.into(), written: None, task: None }
+        Self { kind, text: text.into(), written: None, task: None, holders: Vec::new() }
     }
 
     /// Creates an error whose message includes the whole source chain of `error`.
@@ -53,8 +55,7 @@ impl BindingError {
         {
             return Self::new(ExceptionKind::Value, rejection.to_string());
         }
-        let causes = iter::successors(Some(error), |&error| error.source());
-        Self::new(kind, causes.map(ToString::to_string).collect::<Vec<_>>().join(": "))
+        Self::new(kind, format_error_chain(error))
     }
 
     pub(crate) fn closed() -> Self {
@@ -100,7 +101,12 @@ impl BindingError {
     /// Converts an error from waiting for a lock. None of the caller's data was written.
     pub(crate) fn from_lock_wait(error: LockError) -> Self {
         match error {
-            LockError::Held { .. } | LockError::TimedOut => Self::from_error(ExceptionKind::LockHeld, &error),
+            LockError::Held { ref holders } => {
+                let holders =
+                    holders.iter().map(|holder| String::from_utf8_lossy(&holder.value).into_owned());
+                Self { holders: holders.collect(), ..Self::from_error(ExceptionKind::LockHeld, &error) }
+            }
+            LockError::TimedOut => Self::from_error(ExceptionKind::LockHeld, &error),
             LockError::ReservedName(_)
             | LockError::InvalidSlots
             | LockError::FencedSemaphore
@@ -115,7 +121,7 @@ impl BindingError {
 }
 
 impl From<BindingError> for PyErr {
-    fn from(BindingError { kind, text, written, task }: BindingError) -> Self {
+    fn from(BindingError { kind, text, written, task, holders }: BindingError) -> Self {
         if kind == ExceptionKind::Value {
             return PyValueError::new_err(text);
         }
@@ -123,6 +129,9 @@ impl From<BindingError> for PyErr {
             let error = py.import("pysequor.errors")?.getattr(format!("{kind:?}"))?.call1((text,))?;
             if let Some(written) = written {
                 error.setattr("written", written)?;
+            }
+            if !holders.is_empty() {
+                error.setattr("_holders", holders)?;
             }
             if let Some(task) = task {
                 error.setattr("name", task.name)?;
@@ -145,10 +154,7 @@ impl From<KvError> for BindingError {
 impl From<AppendError> for BindingError {
     fn from(error: AppendError) -> Self {
         match error {
-            AppendError::Fenced { .. } => Self::from_error(ExceptionKind::Superseded, &error),
-            _ if rejection(&error).is_some_and(Rejection::is_producer_fenced) => {
-                Self::from_error(ExceptionKind::Superseded, &error)
-            }
+            AppendError::Fenced(_) => Self::from_error(ExceptionKind::Superseded, &error),
             _ => Self::from_write(error.outcome(), &error),
         }
     }
@@ -168,14 +174,9 @@ impl From<ElectionError> for BindingError {
 
 /// Returns whether another process has opened the producer name and fenced this one.
 pub(crate) fn is_fenced(error: &AppendOnceError) -> bool {
-    // The brokers forget the batches in flight only after a newer epoch has opened the producer.
-    matches!(
-        error,
-        AppendOnceError::Append(
-            AppendError::Fenced { .. }
-                | AppendError::Unknown { last: Some(Rejection::AlreadyCommitted { .. }), .. }
-        )
-    ) || matches!(rejection(error), Some(Rejection::Fenced { .. }))
+    // Opening the name again does not overcome the fence of a lock.
+    error.kind() == ErrorKind::Fenced
+        && !matches!(rejection(error), Some(Rejection::FencingTokenRequired { .. }))
 }
 
 pub(crate) fn rejection<'a>(error: &'a (dyn Error + 'static)) -> Option<&'a Rejection> {
@@ -259,6 +260,7 @@ impl From<ConsumerError> for BindingError {
     fn from(error: ConsumerError) -> Self {
         match error {
             ConsumerError::Superseded => Self::from_error(ExceptionKind::Superseded, &error),
+            ConsumerError::Deleted => Self::from_error(ExceptionKind::Conflict, &error),
             ConsumerError::InvalidName | ConsumerError::TooManyPartitions => {
                 Self::from_error(ExceptionKind::Value, &error)
             }

@@ -21,7 +21,7 @@
 //! | `error.rs`, `record.rs`, `log_forwarding.rs` | conversion of errors, records and log lines for Python |
 //! | `connection.rs` | key-value operations, and the constructors of all other handles |
 //! | `producer.rs`, `election.rs`, `reader.rs`, `lock.rs`, `watch_cache.rs` | long-lived handles |
-//! | `transaction.rs` | staged transactions |
+//! | `transaction.rs`, `key_transaction.rs` | staged transactions, and those with compares and keys |
 //! | `topic.rs` | conversion of topics, their retention and their errors |
 //! | `group_member.rs`, `once.rs` | the native parts of `consume` and `once` |
 
@@ -29,6 +29,7 @@ mod connection;
 mod election;
 mod error;
 mod group_member;
+mod key_transaction;
 mod lock;
 mod log_forwarding;
 mod once;

@@ -20,9 +20,12 @@ const RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
 pub(crate) async fn release_or_warn<E: std::error::Error>(
     release: impl Future<Output = Result<(), E>>,
 ) -> Result<(), BindingError> {
-    if !matches!(timeout(RELEASE_TIMEOUT, release).await, Ok(Ok(()))) {
-        tracing::warn!(target: "sequor", "could not release a lock: other clients have to wait for its ttl");
-    }
+    let cause = match timeout(RELEASE_TIMEOUT, release).await {
+        Ok(Ok(())) => return Ok(()),
+        Ok(Err(error)) => sequor_client::format_error_chain(&error),
+        Err(elapsed) => elapsed.to_string(),
+    };
+    tracing::warn!(target: "sequor", "could not release a lock: other clients have to wait for its ttl: {cause}");
     Ok(())
 }
 

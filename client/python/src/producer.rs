@@ -398,6 +398,7 @@ fn combine_outcomes(written: usize, errors: &[BindingError]) -> Result<(), Bindi
             text: format!("{written} records are written; the others failed: {}", worst.text),
             written: Some(written),
             task: None,
+            holders: Vec::new(),
         }),
     }
 }

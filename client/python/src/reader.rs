@@ -108,7 +108,10 @@ impl Reader {
             reading.error.get().cloned().map_or(Ok(()), Err)?;
             let mut is_closing = reading.is_closing.subscribe();
             let first = tokio::select! {
-                first = source.next_before(reading.end) => first?,
+                // A timeout may discard the outcome of this call, so the next call must find the error too.
+                first = source.next_before(reading.end) => {
+                    first.map_err(|error| reading.error.get_or_init(|| error).clone())?
+                }
                 _ = is_closing.wait_for(|is_closing| *is_closing) => return Err(BindingError::closed()),
             };
             let Some(first) = first else { return Ok(false) };

@@ -3,7 +3,7 @@
 use std::error::Error;
 
 use sequor_client::{
-    CallError, ConsumerError, RetentionScope, ShorteningPolicy, TopicRetention,
+    CallError, ConsumerError, LoadTopicError, RetentionScope, ShorteningPolicy, TopicRetention,
     protocol::{Rejection, TopicError, TopicInfo},
 };
 
@@ -33,14 +33,24 @@ pub(crate) fn to_retention_scope(pattern: &str) -> RetentionScope {
 }
 
 /// The fields of a `pysequor.Topic`: name, first offset, end offset, own retention, bytes, time of the last write,
-/// effective retention, and the pattern of the rule that applies.
-type TopicTuple = (String, u64, u64, RetentionTuple, u64, Option<u64>, RetentionTuple, Option<String>);
+/// effective retention, the pattern of the rule that applies, and id.
+type TopicTuple = (String, u64, u64, RetentionTuple, u64, Option<u64>, RetentionTuple, Option<String>, u64);
 
 pub(crate) fn to_topic_tuple(topic: TopicInfo) -> TopicTuple {
     let own = to_retention_tuple(topic.retention);
     let effective = to_retention_tuple(topic.effective_retention);
     let rule = own.is_none().then(|| format!("{}*", topic.retention_rule.prefix));
-    (topic.display_name(), topic.first.0, topic.end.0, own, topic.bytes, topic.last_write_ms, effective, rule)
+    (
+        topic.display_name(),
+        topic.first.0,
+        topic.end.0,
+        own,
+        topic.bytes,
+        topic.last_write_ms,
+        effective,
+        rule,
+        topic.id.0,
+    )
 }
 
 /// Converts an error that the topic's name or state has caused.
@@ -69,5 +79,14 @@ pub(crate) fn from_trim(error: ConsumerError) -> BindingError {
         ConsumerError::Call(error) => from_change(error),
         // Reading the groups has failed, which precedes the trim.
         _ => BindingError::from_error(ExceptionKind::NotWritten, &error),
+    }
+}
+
+pub(crate) fn from_load(error: LoadTopicError) -> BindingError {
+    match error {
+        LoadTopicError::Call(error) => from_describe(error),
+        LoadTopicError::Tail(error) => error.into(),
+        // This is not a `Conflict`, after which a caller would load the topic again.
+        _ => BindingError::from_error(ExceptionKind::Error, &error),
     }
 }

@@ -17,7 +17,7 @@ use sequor_client::{
 use tokio::sync::{mpsc, oneshot};
 
 use crate::{
-    error::{BindingError, ExceptionKind, rejection},
+    error::{BindingError, ExceptionKind},
     pending_call::Call,
     producer::backlog_bytes,
     record::{BytesArg, RecordArg, Seconds},
@@ -165,13 +165,6 @@ pub(crate) async fn commit_results(
     // The failed commit has discarded the state.
     state.into_iter().for_each(|state| consumer.set_state(state));
     consumer.commit_transaction(transaction).await
-}
-
-/// Returns whether [`commit_results`] has written nothing because of the results, so that the member can continue.
-pub(crate) fn are_results_rejected(error: &ConsumerError) -> bool {
-    error.exceeds_commit_limit()
-        || matches!(error, ConsumerError::Write(AppendError::Record(_)))
-        || matches!(rejection(error), Some(Rejection::Transaction { .. } | Rejection::Unsupported { .. }))
 }
 
 /// The fields of a `pysequor.TransactionSummary`. The durations are in milliseconds.

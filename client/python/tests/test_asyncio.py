@@ -94,7 +94,7 @@ def test_keys_settings_and_once(cluster, name):
         await client.update(found, "safe")
         with pytest.raises(sequor.Conflict):
             await client.update(found, "late")
-        all_done = await asyncio.gather(*(client.once(name, lambda: client.add(name)) for _ in range(5)))
+        all_done = await asyncio.gather(*(client.once(name, partial(client.add, name)) for _ in range(5)))
         assert [done.result for done in all_done] == [1] * 5
 
     run(cluster, scenario)
@@ -132,10 +132,10 @@ def test_once_that_is_cancelled_at_any_point_runs_once(cluster, name):
         for delay in range(30):
             runs = []
             work = partial(runs.append, 1)
-            task = asyncio.create_task(client.once(f"{name}/{delay}", work))
+            task = asyncio.create_task(client.once(f"{name}/{delay}", work, ignore=["self"]))
             await asyncio.sleep(delay / 2000)
             task.cancel()
-            await client.once(f"{name}/{delay}", work)
+            await client.once(f"{name}/{delay}", work, ignore=["self"])
             assert runs == [1]
 
     run(cluster, scenario)
@@ -171,7 +171,7 @@ def test_work_of_once_is_cancelled_when_its_lock_is_lost(single_broker):
 
         for _ in range(2):
             with pytest.raises(sequor.UnknownOutcome, match="LockLost"):
-                await client.once("lost", work, ttl=1, retry_on=Exception)
+                await client.once("lost", work, ttl=1, retry_on=Exception, arguments=())
 
     run(single_broker, scenario)
 
@@ -202,7 +202,7 @@ def test_work_of_once_outlives_its_cancelled_caller_under_its_lock(cluster, clie
     work = pay if form == "plain" else lambda: asyncio.to_thread(pay)
 
     async def scenario(client):
-        once = partial(client.once, name, work, check=lambda: bool(pay.charges), grace=0)
+        once = partial(client.once, name, work, check=lambda: bool(pay.charges), grace=0, arguments=())
         await pay.cancel_when_started(once())
         with pytest.raises(sequor.LockHeld):
             await once(wait=0)
@@ -210,7 +210,7 @@ def test_work_of_once_outlives_its_cancelled_caller_under_its_lock(cluster, clie
         asyncio.get_running_loop().call_later(0.05, pay.may_end.set)
 
     run(cluster, scenario)
-    assert client.once(name, work).result == "receipt"
+    assert client.once(name, work, arguments=()).result == "receipt"
     assert len(pay.charges) == 1 and pay.charges != [threading.main_thread()]
 
 
@@ -218,11 +218,11 @@ def test_plain_work_is_recorded_if_the_loop_ends_before_it(cluster, client, name
     pay = Payment()
 
     async def main():
-        await pay.cancel_when_started(aio.Client(cluster.context).once(name, pay))
+        await pay.cancel_when_started(aio.Client(cluster.context).once(name, pay, arguments=()))
         asyncio.get_running_loop().call_later(0.05, pay.may_end.set)
 
     asyncio.run(main())
-    assert client.once(name, pay).result == "receipt"
+    assert client.once(name, pay, arguments=()).result == "receipt"
 
 
 def test_once_holds_its_lock_for_a_thread_that_the_work_has_abandoned(cluster, name):
@@ -234,7 +234,7 @@ def test_once_holds_its_lock_for_a_thread_that_the_work_has_abandoned(cluster, n
         raise TimeoutError
 
     async def scenario(client):
-        once = partial(client.once, name, work, check=lambda: bool(pay.charges), grace=0)
+        once = partial(client.once, name, work, check=lambda: bool(pay.charges), grace=0, arguments=())
         first = asyncio.create_task(once())
         await abandoned.wait()
         with pytest.raises(sequor.LockHeld):
@@ -268,7 +268,8 @@ def test_plain_work_does_not_queue_for_the_executor_of_the_loop(cluster, name):
     all_running = threading.Barrier(100, timeout=60)
 
     async def scenario(client):
-        done = await asyncio.gather(*(client.once(f"{name}/{number}", all_running.wait) for number in range(100)))
+        once = partial(client.once, work=all_running.wait, ignore=["self"])
+        done = await asyncio.gather(*(once(f"{name}/{number}") for number in range(100)))
         assert sorted(it.result for it in done) == list(range(100))
 
     run(cluster, scenario)

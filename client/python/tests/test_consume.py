@@ -96,7 +96,7 @@ def test_closing_the_client_commits_the_current_record_and_starts_no_other(clust
         async def handle(record):
             started.set()
             await may_end.wait()
-            return (await client.once(name, lambda: record.text)).result
+            return (await client.once(name, lambda: record.text, arguments=record.text)).result
 
         started, may_end = asyncio.Event(), asyncio.Event()
         consuming = asyncio.create_task(client.consume(name, handle, producer=name))
@@ -147,6 +147,22 @@ def test_member_rejoins_after_it_has_lost_its_lock(single_broker, partitions):
     options = {"producer": "orders", "follow": False, "ttl": 0.5, "partitions": partitions}
     asyncio.run(asyncio.wait_for(client.consume("billing", handle, **options), TIMEOUT))
     assert deliveries[:2] == ["a", "a"] and texts(single_broker.client(), "consumer/billing*") == ["a", "b"]
+
+
+@pytest.mark.parametrize("partitions", [None, 2])
+def test_each_record_has_one_result_although_members_are_killed(start, client, name, partitions):
+    client.append_once(name, [sequor.Record(str(number), key=str(number)) for number in range(60)])
+    program = f"""
+        def handle(record):
+            if (calls := client.add(name)) in (10, 20):
+                # The first member dies in its handler, and the second around its commit.
+                kill = threading.Timer(0.001, os.kill, (os.getpid(), signal.SIGKILL))
+                kill.run() if calls == 10 else kill.start()
+            return record.text
+        client.consume(name, handle, producer=name, follow=False, ttl=0.5, partitions={partitions})
+    """
+    assert [start(program).wait(TIMEOUT) for _ in range(3)] == [-9, -9, 0]
+    assert sorted(map(int, texts(client, f"consumer/{name}*"))) == list(range(60))
 
 
 def test_unprintable_exception_and_unencodable_result_become_dead_letters(client, name, consume):

@@ -26,6 +26,7 @@ def test_each_program_can_be_run_twice(sequor_cluster, tmp_path):
         "tickets.py": ["continuing at 0", "continuing at 1000"],
         "payments.py": ["Receipt(order=1, amount=Decimal('4.50'))"] * 2,
         "billing.py": ["{\"id\": 3} KeyError: 'amount'"] * 2,
+        "accounts.py": ["opened", "balance 100", "total 100", "balance 100", "total 100"],
         "seats.py": ["imported 10000 seats", "already imported"],
         "settings.py": ["{'mode': 'fast'}"] * 2,
         "leader.py": ["host-1 is the leader"] * 2,

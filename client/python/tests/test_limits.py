@@ -22,7 +22,7 @@ def test_threads_hold_10_000_locks_and_run_1_000_once_calls_with_1_024_file_desc
             ThreadPoolExecutor(CALLS) as pool,
         ):
             locks = list(pool.map(lambda n: client.lock(f"user/{n}", ttl=TTL), range(LOCKS)))
-            done = pool.map(lambda n: client.once(f"order/{n}", all_running.wait, ttl=TTL), range(CALLS))
+            done = pool.map(lambda n: client.once(f"order/{n}", all_running.wait, ttl=TTL, arguments=n), range(CALLS))
             assert sorted(it.result for it in done) == list(range(CALLS))
             assert not any(lock.lost for lock in locks)
             locks[0].put("key", "value")
@@ -42,7 +42,7 @@ def test_tasks_hold_10_000_locks_and_run_1_000_once_calls(single_broker):
     async def main():
         async with aio.connect(single_broker.context, request_timeout=TIMEOUT) as client:
             locks = await asyncio.gather(*(client.lock(f"user/{n}", ttl=TTL) for n in range(LOCKS)))
-            await asyncio.gather(*(client.once(f"order/{n}", work, ttl=TTL) for n in range(CALLS)))
+            await asyncio.gather(*(client.once(f"order/{n}", work, ttl=TTL, arguments=n) for n in range(CALLS)))
             assert len(set(running)) == CALLS
             assert not any(lock.lost for lock in locks)
             await locks[0].put("key", "value")

@@ -57,6 +57,7 @@ class Scenario:
             key=lambda _: self.name,
             check=check if "check" in step else None,
             retry_on="any" if step.get("retry_on_any") else SafeFailure,
+            ignore=["self", "client", "kind"],
             ignore_result=step.get("ignore_result", False),
             **{"grace": 0} | options,
         )(work)

@@ -237,17 +237,17 @@ def test_paused_holder_is_fenced_and_its_block_raises_lock_lost(start, client, n
 
 
 def test_outcome_of_once_is_unknown_when_its_process_dies(start, client, name):
-    start("client.once(name, lambda: os.kill(os.getpid(), signal.SIGKILL), ttl=1)").end(-signal.SIGKILL)
+    start("client.once(name, lambda: os.kill(os.getpid(), signal.SIGKILL), ttl=1, arguments=())").end(-signal.SIGKILL)
     with pytest.raises(sequor.UnknownOutcome, match="program_0.py"):
-        client.once(name, lambda: 1)
-    assert client.once(name, lambda: 1, retry_on="any").result == 1
+        client.once(name, lambda: 1, arguments=())
+    assert client.once(name, lambda: 1, arguments=(), retry_on="any").result == 1
 
 
 def test_paused_once_worker_gets_lock_lost_and_has_the_lower_fencing_token(start, client, name):
-    program = start("client.once(name, lambda: (print(sequor.token()), input()), ttl=1)")
+    program = start("client.once(name, lambda: (print(sequor.token()), input()), ttl=1, arguments=())")
     first = int(program.line())
     program.send_signal(signal.SIGSTOP)
-    assert client.once(name, lambda: sequor.token(), check=lambda: False, grace=0).result > first
+    assert client.once(name, lambda: sequor.token(), arguments=(), check=lambda: False, grace=0).result > first
     program.resume()
     program.send_signal(signal.SIGCONT)
     program.end(1)

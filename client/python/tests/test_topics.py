@@ -2,6 +2,7 @@
 
 import asyncio
 from datetime import timedelta
+from unittest.mock import ANY
 
 import pytest
 from conftest import wait_for
@@ -13,7 +14,7 @@ WEEK = sequor.Retention(age=timedelta(days=7), bytes=10**9)
 
 def test_topic_is_created_once_altered_and_deleted(client, name):
     assert client.topic(name) is None
-    created = sequor.Topic(name, 0, 0, WEEK, 0, None, WEEK, None)
+    created = sequor.Topic(name, 0, 0, WEEK, 0, None, WEEK, None, id=ANY)
     assert client.create_topic(name, WEEK) == client.create_topic(name, WEEK) == created
     with pytest.raises(sequor.Conflict, match="another retention"):
         client.create_topic(name)

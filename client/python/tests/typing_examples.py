@@ -25,7 +25,9 @@ async def examples() -> None:
     once(plain)("1")  # type: ignore[arg-type]
     assert_type(await aio_client.once(key=lambda cents: f"pay/{cents}")(plain)(1), Decimal)
     assert_type(await aio_client.once(key="pay/{cents}")(coroutine)(cents=1), Decimal)
-    assert_type(client.once("pay", lambda: plain(1), check=lambda: sequor.Done(Decimal(1))).result, Decimal)
-    assert_type((await aio_client.once("pay", lambda: coroutine(1))).result, Decimal)
-    assert_type((await aio_client.once("pay", lambda: plain(1))).result, Decimal)
+    assert_type(
+        client.once("pay", lambda: plain(1), arguments=1, check=lambda: sequor.Done(Decimal(1))).result, Decimal
+    )
+    assert_type((await aio_client.once("pay", lambda: coroutine(1), arguments=1)).result, Decimal)
+    assert_type((await aio_client.once("pay", lambda: plain(1), arguments=1)).result, Decimal)
     client.once(key="pay", retry_on="all")  # type: ignore[call-overload]

@@ -24,7 +24,7 @@ use super::{
     MonotonicInstant, NotAppliedError,
     in_flight_batch::InFlightWrite,
     pending_call::CallOutcome,
-    producer::{Producer, ProducerOutput},
+    producer::{Producer, ProducerOutput, ends_producer},
 };
 use crate::protocol::{
     Rejection, Request, ResolveRequest, Response, Sequence, SequenceOutcome, limits::ABORT_SEQUENCES_MAX,
@@ -33,11 +33,16 @@ use crate::protocol::{
 impl Producer {
     /// Stops retrying a batch. Its sequence numbers are aborted, if that is allowed, before the failure is reported.
     pub(super) fn stop_retrying_batch(&mut self, at: usize, reason: NotAppliedError) {
-        self.in_flight_window[at].pending_failure = Some(reason);
-        self.has_pending_failures = true;
         if self.in_flight_window[at].abort_at == MonotonicInstant::NEVER {
             self.mark_broken_from_batch(at);
+            if let NotAppliedError::Rejected(rejection) = &reason
+                && ends_producer(rejection)
+            {
+                self.fatal_rejection = Some(rejection.clone());
+            }
         }
+        self.in_flight_window[at].pending_failure = Some(reason);
+        self.has_pending_failures = true;
     }
 
     /// Remembers the sequence numbers of a batch that has reached its deadline, so that they are aborted later.
@@ -110,7 +115,7 @@ impl Producer {
             // The abort had the deadline of a batch, which ends now too. The next batch repeats the abort.
             CallOutcome::TimedOut => {}
             CallOutcome::Rejected(rejection) => {
-                self.abort_rejection = Some(rejection);
+                self.fatal_rejection = Some(rejection);
                 self.mark_broken_from_sequence(through);
             }
             CallOutcome::Success(_) => self.mark_broken_from_sequence(through),

@@ -3,7 +3,7 @@
 use thiserror::Error;
 
 use crate::protocol::{
-    Acks, AppendResponse, BrokerId, Epoch, Offset, ProducerId, ProducerInfo, Rejection, Request, RequestId,
+    Acks, AppendResponse, BrokerId, Offset, ProducerId, ProducerInfo, Rejection, Request, RequestId,
     RequestMetadata, Response, Sequence, TransactionResult, WatchBatch, batch::Batch,
 };
 
@@ -28,9 +28,8 @@ pub struct ProducerOptions {
     pub sequence_mode: SequenceMode,
     /// With [`Acks::Leader`], the core also emits [`ClientCoreEvent::Accepted`].
     pub acks: Acks,
-    /// Maximum number of batches in flight. Further batches are queued in the producer. At most
-    /// [`IN_FLIGHT_BATCHES_MAX`](crate::protocol::limits::IN_FLIGHT_BATCHES_MAX).
-    pub in_flight_batches_max: usize,
+    /// Limits the batches and transactions in flight. Further ones are queued in the producer.
+    pub window: super::SendWindow,
 }
 
 impl Default for ProducerOptions {
@@ -39,7 +38,7 @@ impl Default for ProducerOptions {
             first_sequence: None,
             sequence_mode: SequenceMode::Internal,
             acks: Acks::Quorum,
-            in_flight_batches_max: 16,
+            window: super::SendWindow::Adaptive,
         }
     }
 }
@@ -353,12 +352,10 @@ pub enum EnqueueError {
     /// The batch has no records.
     #[error("the batch has no records")]
     Empty,
-    /// A newer epoch has fenced the producer.
-    #[error("the producer is fenced by epoch {by}")]
-    Fenced {
-        /// The newer epoch.
-        by: Epoch,
-    },
+    /// An earlier request got this rejection, which holds for all later ones: the producer is fenced or retired, or its
+    /// session has ended.
+    #[error("the producer cannot write any more")]
+    Ended(#[source] Rejection),
     /// An earlier batch failed or has an unknown outcome, so no later batch can be written. Reopen the producer.
     #[error("an earlier batch failed or has an unknown outcome; open the producer again")]
     Broken,

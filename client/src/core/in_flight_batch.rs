@@ -17,8 +17,8 @@ pub(super) struct InFlightWrite {
     /// The value of the core's handle counter when the write was enqueued. Fencing tokens that were added later are not
     /// sent with the write.
     pub(super) fencing_token_cutoff: u64,
-    /// The total [`WritePayload::dedup_entry_count`] of the producer's earlier writes.
-    pub(super) prior_dedup_entry_count: u64,
+    /// The totals of the producer's earlier writes.
+    pub(super) prior: WriteTotals,
     pub(super) has_outcome: bool,
     /// Whether a leader has reported the batch as stored on its own disk, and the event was emitted.
     pub(super) is_acked_by_leader: bool,
@@ -28,6 +28,14 @@ pub(super) struct InFlightWrite {
     /// not be aborted.
     pub(super) abort_at: MonotonicInstant,
     pub(super) attempts: RequestAttempts,
+}
+
+/// The sums over a producer's writes.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct WriteTotals {
+    /// See [`WritePayload::dedup_entry_count`].
+    pub(super) dedup_entries: u64,
+    pub(super) bytes: u64,
 }
 
 /// The content of an in-flight write.
@@ -67,7 +75,7 @@ impl InFlightWrite {
         first_sequence: Sequence,
         sequence_count: u32,
         payload: WritePayload,
-        (key, prior_dedup_entry_count): (u64, u64),
+        (key, prior): (u64, WriteTotals),
         (abort_at, deadline): (MonotonicInstant, MonotonicInstant),
     ) -> Self {
         let attempts = RequestAttempts::new(deadline);
@@ -76,7 +84,7 @@ impl InFlightWrite {
             sequence_count,
             payload,
             fencing_token_cutoff: key,
-            prior_dedup_entry_count,
+            prior,
             has_outcome: false,
             is_acked_by_leader: false,
             pending_failure: None,
@@ -129,7 +137,7 @@ impl InFlightWrite {
                 first,
                 count,
                 payload,
-                (self.fencing_token_cutoff, self.prior_dedup_entry_count),
+                (self.fencing_token_cutoff, self.prior),
                 (self.abort_at, deadline),
             )
         };

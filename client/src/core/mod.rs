@@ -26,6 +26,7 @@
 //! | `open_producer.rs` | opens a producer |
 //! | `producer.rs` | sequence numbers, and the window of batches in flight |
 //! | `batch_sizer.rs` | adapts the size of a producer's batches to its throughput |
+//! | `send_window.rs` | limits how many writes a producer has in flight |
 //! | `keep_alive.rs` | sends keep-alives for sessions |
 //! | `in_flight_batch.rs` | a batch in flight, and how it is split |
 //! | `abort_sequence_numbers.rs` | aborts sequence numbers, so that a failure is definite |
@@ -55,6 +56,7 @@ mod request_dispatch;
 mod request_retry;
 mod response_handling;
 mod routing;
+mod send_window;
 mod subscription;
 mod subscription_dispatch;
 mod time;
@@ -71,5 +73,6 @@ pub use client_core::{ClientCore, Config};
 pub use in_flight_requests::{CALLS_IN_FLIGHT_MAX, WRITES_IN_FLIGHT_MAX};
 pub use pending_call::TargetBroker;
 pub use routing::CONNECT_TIMEOUT_ROUND_TRIPS;
+pub use send_window::SendWindow;
 pub use time::MonotonicInstant;
 pub use transaction::Transaction;

@@ -46,8 +46,9 @@ use super::{
     BatchOutcome, ClientCoreEvent, EnqueueError, LocalProducerId, MonotonicInstant, NotAppliedError,
     ProducerOptions, SequenceMode, Transaction,
     batch_sizer::BatchSizer,
-    in_flight_batch::{InFlightWrite, WritePayload},
+    in_flight_batch::{InFlightWrite, WritePayload, WriteTotals},
     routing::Route,
+    send_window::{QueuePosition, SendWindow},
 };
 use crate::protocol::{
     Acks, AppendRequest, AppendResponse, BrokerId, Epoch, FenceScope, ProducerId, ProducerInfo, Rejection,
@@ -75,8 +76,7 @@ pub(super) struct ProducerOutput {
 /// - the sequence numbers in the window are contiguous and end at `next_sequence`, and the first batch is not done;
 /// - each batch before index `first_unsent_index` is done, is pending at the target of `routing_generation`, or will
 ///   never be resent;
-/// - no batch from index `in_flight_batches_max` on is sent, because a broker must keep every batch that may be
-///   retried;
+/// - no batch beyond `send_window` is sent, because a broker must keep every batch that may be retried;
 /// - each batch leaves the window with exactly one event (one per part, if it is split);
 /// - no batch after `aborting_through` is sent, and `aborting_through` is `None` once the producer is fenced or broken.
 #[derive(Debug)]
@@ -88,9 +88,11 @@ pub(super) struct Producer {
     pub(super) fence_scope: Option<FenceScope>,
     next_sequence: Sequence,
     pub(super) in_flight_window: VecDeque<InFlightWrite>,
-    in_flight_batches_max: usize,
-    /// The total [`WritePayload::dedup_entry_count`] of all writes so far.
-    total_dedup_entries: u64,
+    send_window: SendWindow,
+    /// The totals of all writes so far.
+    totals: WriteTotals,
+    /// The end of the last batch that was told to back off.
+    backoff_end_sequence: Sequence,
     pub(super) first_unsent_index: usize,
     routing_generation: u64,
     sequence_mode: SequenceMode,
@@ -106,8 +108,8 @@ pub(super) struct Producer {
     pub(super) has_pending_failures: bool,
     pub(super) fencing_rejection: Option<Rejection>,
     pub(super) broken_from_sequence: Option<Sequence>,
-    /// The rejection of an abort, if that has broken the producer.
-    pub(super) abort_rejection: Option<Rejection>,
+    /// The rejection that has broken the producer: that of an abort, or one that [`ends_producer`].
+    pub(super) fatal_rejection: Option<Rejection>,
     /// The longest timeout with which a batch was enqueued. Others have spent a part of theirs before that.
     longest_batch_timeout: Duration,
     /// One `longest_batch_timeout` after the last acknowledgement. No batch expires earlier. Deadlines are extended
@@ -120,6 +122,11 @@ pub(super) struct Producer {
     pub(super) wake_at: MonotonicInstant,
 }
 
+/// Returns whether a rejection is about the producer rather than one batch, so that later writes report it too.
+pub(super) fn ends_producer(rejection: &Rejection) -> bool {
+    rejection.is_producer_fenced() || matches!(rejection, Rejection::SessionExpired | Rejection::Retired)
+}
+
 impl Producer {
     /// Creates the state of a producer that was just opened.
     pub(super) fn new(key: LocalProducerId, opened: &ProducerInfo, options: ProducerOptions) -> Self {
@@ -130,8 +137,9 @@ impl Producer {
             fence_scope: (!opened.name.is_empty()).then(|| FenceScope::Producer(opened.name.clone())),
             next_sequence: options.first_sequence.unwrap_or(opened.next),
             in_flight_window: VecDeque::new(),
-            in_flight_batches_max: options.in_flight_batches_max.clamp(1, IN_FLIGHT_BATCHES_MAX),
-            total_dedup_entries: 0,
+            send_window: options.window,
+            totals: WriteTotals::default(),
+            backoff_end_sequence: Sequence(0),
             first_unsent_index: 0,
             routing_generation: 0,
             sequence_mode: options.sequence_mode,
@@ -142,7 +150,7 @@ impl Producer {
             has_pending_failures: false,
             fencing_rejection: None,
             broken_from_sequence: None,
-            abort_rejection: None,
+            fatal_rejection: None,
             longest_batch_timeout: Duration::ZERO,
             batch_deadline_floor: MonotonicInstant(0),
             batch_sizer: BatchSizer::default(),
@@ -153,8 +161,9 @@ impl Producer {
 
     /// Checks that the producer is neither fenced nor broken.
     pub(super) fn check_writable(&self) -> Result<(), EnqueueError> {
-        match self.fencing_rejection {
-            Some(Rejection::Fenced { by, .. }) => Err(EnqueueError::Fenced { by }),
+        match (&self.fencing_rejection, &self.fatal_rejection) {
+            (Some(fenced), _) => Err(EnqueueError::Ended(fenced.clone())),
+            (None, Some(fatal)) if ends_producer(fatal) => Err(EnqueueError::Ended(fatal.clone())),
             _ if self.broken_from_sequence.is_some() => Err(EnqueueError::Broken),
             _ => Ok(()),
         }
@@ -173,11 +182,12 @@ impl Producer {
         let count = builder.record_count() as u32;
         let batch = builder.seal(self.id, self.epoch, self.next_sequence);
         self.longest_batch_timeout = self.longest_batch_timeout.max(now.until(deadline));
+        let bytes = batch.len();
         let payload = match target {
             Some(target) => WritePayload::Staged(batch, target.into()),
             None => WritePayload::Batch(batch),
         };
-        Ok(self.enqueue(now, key, count, payload, deadline.max(self.batch_deadline_floor)))
+        Ok(self.enqueue(now, key, count, (payload, bytes), deadline.max(self.batch_deadline_floor)))
     }
 
     /// Assigns sequence numbers to a transaction, and adds it to the window.
@@ -189,8 +199,10 @@ impl Producer {
         deadline: MonotonicInstant,
     ) -> Result<Sequence, EnqueueError> {
         self.check_writable()?;
+        let bytes = transaction.estimated_bytes();
         let transaction = transaction.into_request(self.id, self.epoch, self.next_sequence);
-        Ok(self.enqueue(now, key, transaction.count, WritePayload::Transaction(transaction.into()), deadline))
+        let count = transaction.count;
+        Ok(self.enqueue(now, key, count, (WritePayload::Transaction(transaction.into()), bytes), deadline))
     }
 
     fn enqueue(
@@ -198,7 +210,7 @@ impl Producer {
         now: MonotonicInstant,
         key: u64,
         count: u32,
-        payload: WritePayload,
+        (payload, bytes): (WritePayload, usize),
         deadline: MonotonicInstant,
     ) -> Sequence {
         let first = self.next_sequence;
@@ -208,9 +220,9 @@ impl Producer {
         } else {
             MonotonicInstant::NEVER
         };
-        let batch =
-            InFlightWrite::new(first, count, payload, (key, self.total_dedup_entries), (abort_at, deadline));
-        self.total_dedup_entries += batch.payload.dedup_entry_count();
+        let batch = InFlightWrite::new(first, count, payload, (key, self.totals), (abort_at, deadline));
+        self.totals.dedup_entries += batch.payload.dedup_entry_count();
+        self.totals.bytes += bytes as u64;
         self.next_sequence = batch.end_sequence();
         self.wake_at = self.wake_at.min(deadline).min(abort_at);
         self.in_flight_window.push_back(batch);
@@ -232,19 +244,20 @@ impl Producer {
     }
 
     /// Returns the next request to send on this route, with its fencing token cutoff and its deadline.
-    /// Returns `None` if there is none, or if it must wait.
+    /// Returns `None` if there is none, or if it must wait. `batch_bytes` is the current limit of the batch sizer.
     pub(super) fn next_request_to_send(
         &mut self,
         now: MonotonicInstant,
         route: Route,
+        batch_bytes: usize,
     ) -> Option<(Request, u64, MonotonicInstant)> {
         if self.routing_generation != route.routing_generation {
             self.routing_generation = route.routing_generation;
             self.first_unsent_index = 0;
         }
 
-        while self.first_unsent_index < self.in_flight_batches_max
-            && let Some(batch) = self.in_flight_window.get(self.first_unsent_index)
+        while let Some(batch) = self.in_flight_window.get(self.first_unsent_index)
+            && self.send_window.allows(self.queue_position(self.first_unsent_index), batch_bytes)
             && self.fits_dedup_window(batch)
         {
             if !batch.has_outcome && self.may_send(batch) && !batch.attempts.is_pending_at(route.broker) {
@@ -261,9 +274,19 @@ impl Producer {
         None
     }
 
+    fn queue_position(&self, at: usize) -> QueuePosition {
+        let oldest = &self.in_flight_window[0];
+        QueuePosition {
+            writes_ahead: at,
+            bytes_ahead: self.in_flight_window[at].prior.bytes - oldest.prior.bytes,
+            is_newest: at + 1 == self.in_flight_window.len(),
+            is_backing_off: oldest.first_sequence < self.backoff_end_sequence,
+        }
+    }
+
     /// Returns whether a broker can remember this write and all earlier ones that may be retried.
     fn fits_dedup_window(&self, batch: &InFlightWrite) -> bool {
-        let earlier = batch.prior_dedup_entry_count - self.in_flight_window[0].prior_dedup_entry_count;
+        let earlier = batch.prior.dedup_entries - self.in_flight_window[0].prior.dedup_entries;
         earlier + batch.payload.dedup_entry_count() <= IN_FLIGHT_BATCHES_MAX as u64
     }
 
@@ -334,6 +357,7 @@ impl Producer {
             Response::Txn(transacted)
                 if matches!(self.in_flight_window[at].payload, WritePayload::Transaction(_)) =>
             {
+                self.batch_sizer.on_ack(now, self.in_flight_window[at].payload.data_bytes());
                 self.finish_batch(at, BatchOutcome::TxnCommitted(transacted), output);
                 self.resend_after_sequence_gap(self.first_unsent_index);
             }
@@ -358,7 +382,13 @@ impl Producer {
     }
 
     fn find_window_index(&self, first: Sequence) -> Option<usize> {
-        let at = self.in_flight_window.partition_point(|batch| batch.first_sequence < first);
+        // Responses usually arrive in order, and a search through a long queue is slow.
+        let is_oldest = self.in_flight_window.front()?.first_sequence == first;
+        let at = if is_oldest {
+            0
+        } else {
+            self.in_flight_window.partition_point(|batch| batch.first_sequence < first)
+        };
         self.in_flight_window
             .get(at)
             .is_some_and(|batch| batch.first_sequence == first && !batch.has_outcome)
@@ -379,7 +409,10 @@ impl Producer {
 
     /// Resets the backoff of the batches from index `from` on that were rejected for a sequence gap.
     pub(super) fn resend_after_sequence_gap(&mut self, from: usize) {
-        for batch in self.in_flight_window.iter_mut().take(self.in_flight_batches_max).skip(from) {
+        let end = self.backoff_end_sequence;
+        for batch in
+            self.in_flight_window.iter_mut().skip(from).take_while(|batch| batch.first_sequence < end)
+        {
             if matches!(batch.attempts.last_rejection(), Some(Rejection::SequenceGap { .. })) {
                 batch.attempts.reset_backoff();
             }
@@ -432,21 +465,25 @@ impl Producer {
             }
             // The gap closes when the previous batch is resent, or that batch fails. So back off and retry.
             Rejection::SequenceGap { .. } | Rejection::DeadlinePassed { .. } => {
-                attempts.back_off(now, backoff(attempts.backoff_count()));
-                self.schedule_resend(now, at);
+                let pause = backoff(attempts.backoff_count());
+                self.resend_after_backoff(now, at, pause);
             }
             _ => match rejection.retry_class() {
                 RetryClass::Backoff => {
-                    attempts.back_off(
-                        now,
-                        rejection.retry_after().unwrap_or_else(|| backoff(attempts.backoff_count())),
-                    );
-                    self.schedule_resend(now, at);
+                    let pause = rejection.retry_after().unwrap_or_else(|| backoff(attempts.backoff_count()));
+                    self.resend_after_backoff(now, at, pause);
                 }
                 RetryClass::OtherBroker | RetryClass::Unknown => self.schedule_resend(now, at),
                 RetryClass::Permanent => self.stop_retrying_batch(at, NotAppliedError::Rejected(rejection)),
             },
         }
+    }
+
+    fn resend_after_backoff(&mut self, now: MonotonicInstant, at: usize, pause: Duration) {
+        let batch = &mut self.in_flight_window[at];
+        batch.attempts.back_off(now, pause);
+        self.backoff_end_sequence = self.backoff_end_sequence.max(batch.end_sequence());
+        self.schedule_resend(now, at);
     }
 
     fn schedule_resend(&mut self, now: MonotonicInstant, at: usize) {
@@ -623,7 +660,7 @@ impl Producer {
                 return self.finish_batch_as_unknown(at, output);
             }
             (None, None, Some(broken)) if broken < batch.first_sequence => self
-                .abort_rejection
+                .fatal_rejection
                 .clone()
                 .map_or(NotAppliedError::EarlierBatchFailed, NotAppliedError::Rejected),
             (None, None, _) => return,

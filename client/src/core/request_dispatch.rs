@@ -122,8 +122,9 @@ impl ClientCore {
     }
 
     fn flush_producer(&mut self, now: MonotonicInstant, route: Route, producer: &mut Producer) {
+        let batch_bytes = producer.batch_sizer.batch_bytes_limit(self.longest_round_trip());
         while !self.in_flight.is_lane_full(route.broker, RequestLane::Producers)
-            && let Some((request, as_of, deadline)) = producer.next_request_to_send(now, route)
+            && let Some((request, as_of, deadline)) = producer.next_request_to_send(now, route, batch_bytes)
             && (route.is_broker_confirmed || !producer.has_batch_pending_at(route.broker))
         {
             let first = producer.mark_batch_sent(RequestId(self.last_request_id + 1), route.broker);

@@ -68,6 +68,8 @@ fn truncate_with_ellipsis(mut text: String, bytes_max: usize) -> String {
 /// a commit happen at least once. A consumer is a [`Stream`] that waits at the end of the log, and ends only after an
 /// error.
 ///
+/// Most programs need only a [`HandlerLoop`](crate::HandlerLoop), which also retries records and groups the commits.
+///
 /// ```no_run
 /// use sequor_client::{ConsumerError, Record};
 ///
@@ -218,7 +220,8 @@ impl Consumer {
         self.poll_deliverable(context, end).map_err(|error| self.membership.term.record_error(error))
     }
 
-    fn poll_deliverable(
+    /// Polls for the next record. Unlike [`Consumer::recv`], this does not record an error in the term.
+    pub(super) fn poll_deliverable(
         &mut self,
         context: &mut Context<'_>,
         end: Offset,
@@ -261,12 +264,41 @@ impl Consumer {
         self.membership.is_revoked()
     }
 
+    /// Returns whether the member is shutting down, or its partition is revoked.
+    pub(super) fn must_stop(&self) -> bool {
+        self.membership.term.is_shutting_down() || self.is_revoked()
+    }
+
+    /// Waits until the member [must stop](Self::must_stop).
+    pub(super) fn poll_must_stop(&mut self, context: &mut Context<'_>) -> Poll<()> {
+        while !self.must_stop() {
+            ready!(self.membership.poll_changed(context));
+        }
+        Poll::Ready(())
+    }
+
+    /// Returns whether all delivered records are committed.
+    pub(super) fn is_idle(&self) -> bool {
+        !self.uncommitted.awaits_commit()
+    }
+
+    /// Forgets the uncommitted records from [`Consumer::next_retry`]. They stay queued for retry.
+    pub(super) fn discard_retries(&mut self) {
+        self.uncommitted.retried.clear();
+    }
+
+    /// Reverts [`Consumer::set_state`].
+    pub(super) fn discard_uncommitted_state(&mut self) {
+        self.uncommitted_app_state = None;
+    }
+
     /// Returns the next dead letter that is queued for retry ([`DeadLetters::retry`](crate::DeadLetters::retry)), or
     /// `None` if there is none. Until all records returned by this method are committed, commits apply only to them.
     ///
     /// # Errors
     ///
     /// Returns [`ConsumerError::Kv`] if a request is rejected or times out, or if the dead letter cannot be decoded.
+    #[doc(hidden)]
     pub async fn next_retry(&mut self) -> Result<Option<TailRecord>, ConsumerError> {
         let from = self.uncommitted.retried.last().map_or(Offset(0), |last| last.offset.plus(1));
         let next = first_pending_retry(self.lock().kv(), &self.group.name, from).await;
@@ -276,13 +308,8 @@ impl Consumer {
     }
 
     /// Returns whether a dead letter is queued for retry: see [`Consumer::next_retry`].
-    ///
-    /// # Errors
-    ///
-    /// Returns [`ConsumerError::Kv`] if a request is rejected or times out, or if the dead letter cannot be decoded.
-    pub async fn has_retry(&self) -> Result<bool, ConsumerError> {
-        let first = first_pending_retry(self.lock().kv(), &self.group.name, Offset(0)).await;
-        Ok(first.map_err(|error| self.membership.term.record_error(error))?.is_some())
+    pub(super) async fn has_retry(&self) -> Result<bool, KvError> {
+        Ok(first_pending_retry(self.lock().kv(), &self.group.name, Offset(0)).await?.is_some())
     }
 
     /// Returns the group as this member last read or wrote it: its name, its position and the failure count of its
@@ -379,6 +406,15 @@ impl Consumer {
         processed: impl AsRef<[TailRecord]>,
     ) -> Result<ConsumerTransaction, ConsumerError> {
         let processed = self.offsets_of(processed.as_ref())?;
+        self.begin_for_offsets(processed).await
+    }
+
+    /// Like [`Consumer::begin`], for the first `count` uncommitted records.
+    pub(super) async fn begin_for_next(&self, count: usize) -> Result<ConsumerTransaction, ConsumerError> {
+        self.begin_for_offsets(self.uncommitted.first_offsets(count)).await
+    }
+
+    async fn begin_for_offsets(&self, processed: Vec<Offset>) -> Result<ConsumerTransaction, ConsumerError> {
         let end = self.check_commit(&processed, false)?;
         let provenance =
             self.uncommitted.provenance_of(&self.group, self.group.position..end, 0..processed.len());
@@ -437,6 +473,7 @@ impl Consumer {
     /// # Errors
     ///
     /// Fails like [`Consumer::commit_with`].
+    #[doc(hidden)]
     pub async fn commit_ranges<R: IntoIterator<Item = Record>>(
         &mut self,
         processed: impl IntoIterator<Item = (RangeInclusive<Offset>, R)>,
@@ -459,6 +496,7 @@ impl Consumer {
     ///
     /// Returns [`ConsumerError::Superseded`] if this member is no longer active or the position was moved, and
     /// [`ConsumerError::Write`] if the write fails or its outcome is unknown.
+    #[doc(hidden)]
     pub async fn commit_skipped(&mut self, end: Offset) -> Result<bool, ConsumerError> {
         let end = end.min(self.uncommitted.first_offset().unwrap_or(self.tail.position()));
         let has_moved = end > self.group.position;
@@ -599,12 +637,7 @@ impl Consumer {
 
     /// Stores an error message that explains why this member cannot make progress. `sequor check` and the metrics
     /// report the error until the group processes a record. The message is truncated to 256 bytes.
-    ///
-    /// # Errors
-    ///
-    /// Returns [`ConsumerError::Superseded`] if this member is no longer active or the position was moved, and
-    /// [`ConsumerError::Write`] if the write fails or its outcome is unknown.
-    pub async fn report_fault(&mut self, fault: impl Into<String>) -> Result<(), ConsumerError> {
+    pub(super) async fn report_fault(&mut self, fault: impl Into<String>) -> Result<(), ConsumerError> {
         let fault = Some(truncate_with_ellipsis(fault.into(), FAULT_BYTES_MAX));
         self.write_group_if_unchanged(
             ConsumerGroupState { last_error: fault, ..self.group_advanced_to(self.group.position) },
@@ -620,6 +653,7 @@ impl Consumer {
     ///
     /// Returns [`ConsumerError::Superseded`] if this member is no longer active or the position was moved, and
     /// [`ConsumerError::Write`] if the write fails or its outcome is unknown.
+    #[doc(hidden)]
     pub async fn record_failure(&mut self) -> Result<u32, ConsumerError> {
         let group = self.group_advanced_to(self.group.position);
         let failures = group.failures.saturating_add(1);
@@ -628,8 +662,8 @@ impl Consumer {
     }
 
     /// Commits the first uncommitted record, which is at `offset`, and stores it as a dead letter with the given reason
-    /// (truncated to 4 KiB), in one transaction. A record from [`Consumer::next_retry`] becomes a dead letter again.
-    /// [`DeadLetters::list`](crate::DeadLetters::list) lists the dead letters.
+    /// (truncated to 4 KiB), in one transaction. [`DeadLetters::list`](crate::DeadLetters::list) lists the dead
+    /// letters. Only a [`HandlerLoop`](crate::HandlerLoop) retries them.
     ///
     /// # Errors
     ///
@@ -701,11 +735,7 @@ impl Consumer {
 
     /// Returns whether the stored group is unchanged since this member last read or wrote it.
     /// [`Groups::seek`](crate::Groups::seek) may have moved its position.
-    ///
-    /// # Errors
-    ///
-    /// Returns [`KvError::Read`] if a read is rejected or times out, or if the client is closed.
-    pub async fn is_stored_group_unchanged(&self) -> Result<bool, KvError> {
+    pub(super) async fn is_stored_group_unchanged(&self) -> Result<bool, KvError> {
         let stored = self.lock().kv().get(self.group.storage_key()).await?;
         Ok(stored.is_some_and(|stored| stored.value == Some(self.group.encode())))
     }

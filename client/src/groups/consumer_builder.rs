@@ -19,7 +19,10 @@ use crate::{
         error::ConsumerError,
         group::GroupExt as _,
         lag::LagCountMode,
+        member_tail::MemberTail,
         membership::Membership,
+        shared_reads::SharedReads,
+        term_options::TermOptions,
         trim_recovery::{GroupTail, TrimPolicy},
     },
     locks::lock::{Lock, LockBuilder},
@@ -33,7 +36,7 @@ use crate::{
 
 impl Client {
     /// Returns a builder for the consumer group with this name, which must have 1 to 246 bytes and no NUL byte. Call
-    /// [`ConsumerBuilder::run`] or [`ConsumerBuilder::join`]. See [`Consumer`] for an example.
+    /// [`ConsumerBuilder::handler_loop`], or [`ConsumerBuilder::run`] to read and commit the records yourself.
     #[doc(alias = "group")]
     pub fn consumer(&self, group: impl Into<String>) -> ConsumerBuilder {
         let group = group.into();
@@ -54,13 +57,15 @@ impl Client {
             ttl,
             value,
             last_seen_group_layout: Arc::default(),
+            term_options: TermOptions::default(),
+            shared_reads: None,
         }
     }
 }
 
 /// Configures and joins a consumer group. Created by [`Client::consumer`].
 #[derive(Clone, Debug)]
-#[must_use = "nothing happens before `run` or `join`"]
+#[must_use = "nothing happens before `handler_loop`, `run` or `join`"]
 pub struct ConsumerBuilder {
     pub(crate) client: Client,
     pub(crate) group: String,
@@ -72,6 +77,9 @@ pub struct ConsumerBuilder {
     pub(crate) value: Bytes,
     /// The group's layout when this member first saw it or last joined it. Shared by clones, which are used to rejoin.
     pub(crate) last_seen_group_layout: Arc<Mutex<Option<GroupLayout>>>,
+    pub(super) term_options: TermOptions,
+    /// The reads of the member, if this builder joins one of its partitions.
+    pub(super) shared_reads: Option<SharedReads>,
 }
 
 /// A group's filter and number of partitions.
@@ -164,7 +172,7 @@ impl ConsumerBuilder {
     /// - [`ConsumerError::PartitionCountMismatch`] if the group is partitioned.
     /// - [`ConsumerError::NameTaken`] if the name belongs to a partition of another group.
     /// - [`ConsumerError::Trimmed`] if records were trimmed before the group processed them.
-    /// - [`ConsumerError::Superseded`] if the group is deleted or moved while this member joins.
+    /// - [`ConsumerError::Deleted`] or [`ConsumerError::Superseded`] if the group is deleted or moved during the join.
     /// - [`ConsumerError::InvalidName`] if the group's name is invalid.
     /// - [`ConsumerError::Lock`] if the group's lock cannot be acquired, for example because the TTL is invalid.
     /// - Any other variant if a broker rejects a request or the client is closed.
@@ -318,7 +326,7 @@ impl ConsumerBuilder {
             // The group was deleted or repartitioned. Acquiring the lock recreated the fence on the group's producer,
             // so remove that fence again.
             client.fences().remove(FenceScope::Producer(new.output_producer_name())).await?;
-            return Err(ConsumerError::Superseded);
+            return Err(ConsumerError::Deleted);
         }
 
         let producer = client.producer(new.output_producer_name()).open().await?;
@@ -360,7 +368,8 @@ impl ConsumerBuilder {
 
         // Skip ahead to the first offset at which the log can have a record for the group.
         let from = lag.first_remaining();
-        let tail = client.tail_filtered(from, new.tail_filter(lag.last_removal)).await?;
+        let filter = new.tail_filter(lag.last_removal);
+        let tail = MemberTail::open(&client, self.shared_reads.as_ref(), from, filter).await?;
         if missed_records > 0 {
             lag = cas_group_position(
                 &client,

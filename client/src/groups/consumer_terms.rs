@@ -1,6 +1,10 @@
 //! The loop that runs an application's task whenever its process is the active member of a consumer group.
 
-use std::{future::pending, time::Duration};
+use std::{
+    future::{pending, poll_fn},
+    pin::pin,
+    time::Duration,
+};
 
 use tokio::time::{Instant, timeout};
 
@@ -10,8 +14,9 @@ use crate::{
         consumer_builder::{ConsumerBuilder, GroupExistence},
         error::ConsumerError,
     },
+    locks::lock::LockError,
     terms::{LEASE_EXPIRED, RestartBackoff, ShutdownSignal, TermOutcome, is_result_valid},
-    warning::warn_visibly,
+    warning::format_error_chain,
 };
 
 impl ConsumerBuilder {
@@ -25,7 +30,7 @@ impl ConsumerBuilder {
     /// # Errors
     ///
     /// `E` is the task's error type, such as `anyhow::Error` or [`ConsumerError`] itself. Returns the task's error, and
-    /// the errors of [`ConsumerBuilder::join`]. Returns [`ConsumerError::Superseded`] if the group was deleted, because
+    /// the errors of [`ConsumerBuilder::join`]. Returns [`ConsumerError::Deleted`] if the group was deleted, because
     /// a new group would process every record again.
     pub async fn run<T, E, F>(self, task: impl FnOnce(Consumer) -> F + Clone) -> Result<T, E>
     where
@@ -123,16 +128,25 @@ impl<'a> ConsumerTerms<'a> {
     {
         let join = Box::pin(async {
             self.backoff.wait().await;
-            self.builder.join_with_existence_hint(self.existence).await
+            let join = Box::pin(self.builder.join_with_existence_hint(self.existence));
+            match self.builder.term_options.limit_join(join).await {
+                // A seek has moved the group while this member joined it.
+                Err(ConsumerError::Superseded) => Ok(None),
+                joined => joined.map(Some),
+            }
         });
-        let Some(consumer) = self.shutdown.run_unless_triggered(join).await else {
+        let Some(joined) = self.shutdown.run_unless_triggered(join).await else {
             return Ok(TermOutcome::ShutDown);
         };
-        let consumer = consumer?;
+        let Some(consumer) = joined? else {
+            self.existence = GroupExistence::Existing;
+            self.backoff.record_interruption(Instant::now());
+            return Ok(TermOutcome::Interrupted);
+        };
         self.existence = GroupExistence::Existing;
         let started_at = Instant::now();
 
-        let outcome = run_term(consumer, self.builder.ttl, &mut self.shutdown, task).await?;
+        let outcome = run_term(consumer, &self.builder, &mut self.shutdown, task).await?;
         if matches!(outcome, TermOutcome::Interrupted) {
             self.backoff.record_interruption(started_at);
         }
@@ -140,51 +154,74 @@ impl<'a> ConsumerTerms<'a> {
     }
 }
 
-/// Runs `task` for the term of `consumer`, and leaves its group or partition. After a shutdown, the task has
-/// `grace_period` to return.
+/// Runs `task` for the term of `consumer`, and leaves its group or partition.
 pub(super) async fn run_term<T, E, F: Future<Output = Result<T, E>>>(
     consumer: Consumer,
-    grace_period: Duration,
+    builder: &ConsumerBuilder,
     shutdown: &mut ShutdownSignal<'_>,
     task: impl FnOnce(Consumer) -> F,
 ) -> Result<TermOutcome<T>, E> {
     let group = consumer.group().name.clone();
     let term = consumer.term();
+    let ttl = builder.ttl;
+    let grace_period = builder.term_options.shutdown_timeout.unwrap_or(ttl);
 
-    let mut task = Box::pin(task(consumer));
+    let mut longest_poll = Duration::ZERO;
+    let mut task = Box::pin(measure_longest_poll(task(consumer), &mut longest_poll));
     let mut result = shutdown.run_unless_triggered(&mut task).await;
     let is_shutting_down = result.is_none();
     if is_shutting_down {
         term.stop_deliveries();
-        result = timeout(grace_period, task).await.ok();
-    } else {
-        // A partition counts as assigned for as long as its consumer exists.
-        drop(task);
+        result = timeout(grace_period, &mut task).await.ok();
     }
+    // A partition counts as assigned for as long as its consumer exists.
+    drop(task);
 
     let outcome = match (term.interruption(), result) {
-        (_, None) => Err("its task was cancelled after one TTL".to_owned()),
+        (_, None) => Err(format!("its task was cancelled after {grace_period:?}")),
         (Some(ConsumerError::ShuttingDown), _) => Ok(Ok(TermOutcome::ShutDown)),
         // A rebalance needs no warning.
         (Some(ConsumerError::Superseded), _) | (None, Some(Ok(_))) if term.was_revoked() => {
             Ok(Ok(TermOutcome::Interrupted))
         }
-        (Some(error), _) => Err(error.to_string()),
+        (Some(ConsumerError::Lock(LockError::Lost)), _) => Err(format!(
+            "its lock was revoked, or was not renewed within the TTL of {ttl:?}, so another member may be active. If \
+             this machine is overloaded, raise the TTL"
+        )),
+        (Some(error), _) => Err(format_error_chain(&error)),
         (None, Some(result)) if term.has_left() || is_result_valid(&term.lock, &result) => {
             Ok(result.map(TermOutcome::Finished))
         }
         (None, Some(_)) => Err(LEASE_EXPIRED.to_owned()),
     };
+    let has_blocked_renewal = longest_poll >= ttl / 2 && term.lock.lease().remaining().is_zero();
     term.leave_with_timeout().await;
 
-    outcome.unwrap_or_else(|cause| {
-        if is_shutting_down {
-            warn_visibly!(
-                "consumer group {group} leaves its uncommitted records to the next member: {cause}"
+    outcome.unwrap_or_else(|mut cause| {
+        if has_blocked_renewal {
+            cause = format!(
+                "its task blocked a thread of the runtime for {longest_poll:.1?}, so its lock was not renewed within \
+                 the TTL of {ttl:?}. Run blocking work in `tokio::task::spawn_blocking`, or raise `ttl`"
             );
-            return Ok(TermOutcome::ShutDown);
         }
-        warn_visibly!("consumer group {group} is joined again, and its task restarts: {cause}");
-        Ok(TermOutcome::Interrupted)
+        let (consequence, outcome) = if is_shutting_down {
+            ("leaves its uncommitted records to the next member", TermOutcome::ShutDown)
+        } else {
+            ("is joined again, and continues at its last commit", TermOutcome::Interrupted)
+        };
+        builder.term_options.warn(&format!("consumer group {group} {consequence}: {cause}"));
+        Ok(outcome)
     })
+}
+
+/// Runs `task`, and records the longest time for which it has kept its thread.
+async fn measure_longest_poll<T>(task: impl Future<Output = T>, longest: &mut Duration) -> T {
+    let mut task = pin!(task);
+    poll_fn(move |context| {
+        let started_at = Instant::now();
+        let polled = task.as_mut().poll(context);
+        *longest = started_at.elapsed().max(*longest);
+        polled
+    })
+    .await
 }

@@ -208,8 +208,8 @@ impl DeadLetters<'_> {
         }
     }
 
-    /// Queues a dead letter for retry. The group's active member picks it up within a few seconds; if there is none,
-    /// the next member does. Returns `false` if the group has no dead letter at this offset.
+    /// Queues a dead letter for retry. The group's [`HandlerLoop`](crate::HandlerLoop) picks it up within a few
+    /// seconds, or when it next runs. Returns `false` if the group has no dead letter at this offset.
     ///
     /// # Errors
     ///

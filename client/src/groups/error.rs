@@ -5,7 +5,6 @@ use std::{num::NonZeroU32, ops::Range};
 use thiserror::Error;
 
 use crate::{
-    core::{NotAppliedError, OpenProducerFailure},
     error::{AppendError, CallError, OpenProducerError, TailError},
     groups::trim::UnprocessedRecords,
     keys::kv::KvError,
@@ -30,6 +29,10 @@ pub enum ConsumerError {
     /// [`PartitionedConsumer::next`](crate::PartitionedConsumer::next) does so.
     #[error("this member is no longer the active member of its group, or the group's offset has changed")]
     Superseded,
+    /// The group that this member has seen was deleted, or its partition was replaced by a repartitioning. Nothing was
+    /// written. Do not join again automatically: that creates a new group, which processes every record again.
+    #[error("the consumer group or its partition was deleted. A new group would process every record again")]
+    Deleted,
     /// The group has a different number of partitions than requested. Holds the actual number, or `None` if the group
     /// is not partitioned.
     #[error("the requested partition count differs from the consumer group's: the group has {} partitions", .0.map_or(0, NonZeroU32::get))]
@@ -173,15 +176,14 @@ impl ConsumerError {
     /// Returns whether the cluster was unreachable, or this member missed its keep-alives and lost its lock. The group
     /// itself is intact: join it again.
     #[must_use]
+    #[doc(hidden)]
     pub fn is_outage(&self) -> bool {
         match self {
             Self::Lock(error) => error.is_outage(),
             Self::Call(error) => error.is_outage(),
             Self::Kv(error) => error.is_outage(),
             // The next holder of the lock has fenced or opened the group's producer.
-            Self::Open(OpenProducerError::Failed(OpenProducerFailure::Rejected(rejection))) => {
-                rejection.is_producer_fenced()
-            }
+            Self::Open(OpenProducerError::Fenced(_)) => true,
             Self::Open(error) => KvError::from(error.clone()).is_outage(),
             Self::Write(error) => KvError::from(error.clone()).is_outage(),
             _ => false,
@@ -199,12 +201,7 @@ impl ConsumerError {
     pub(super) fn from_write(error: AppendError) -> Self {
         match error {
             // Another client has joined the group, or has deleted the group and its producer.
-            AppendError::Fenced { .. } => Self::Superseded,
-            AppendError::Failed(NotAppliedError::Rejected(rejection))
-                if rejection.is_producer_fenced() || rejection == Rejection::SessionExpired =>
-            {
-                Self::Superseded
-            }
+            AppendError::Fenced(_) | AppendError::Rejected(Rejection::SessionExpired) => Self::Superseded,
             other => other.into(),
         }
     }

@@ -264,7 +264,7 @@ impl Groups<'_> {
             {
                 return Ok(None);
             }
-            let batch = match timeout(self.client.config().request_timeout, tail.next_batch_before(until))
+            let batch = match timeout(self.client.config().request_timeout, tail.next_raw_batch_before(until))
                 .await
             {
                 Ok(Ok(Some(batch))) => batch,

@@ -3,7 +3,6 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     num::NonZeroU32,
-    time::Duration,
 };
 
 use futures_util::{StreamExt as _, stream::FuturesUnordered};
@@ -17,9 +16,9 @@ use crate::{
         error::ConsumerError,
         partitions::PartitionedConsumer,
     },
-    protocol::Offset,
+    records::tail::NO_END,
     terms::{RestartBackoff, ShutdownSignal, TermOutcome},
-    warning::warn_visibly,
+    warning::format_error_chain,
 };
 
 impl ConsumerBuilder {
@@ -53,14 +52,15 @@ impl ConsumerBuilder {
         loop {
             let join = Box::pin(async {
                 backoff.wait().await;
-                self.clone().join_partitioned_with_existence_hint(partitions, existence).await
+                let join = Box::pin(self.clone().join_partitioned_with_existence_hint(partitions, existence));
+                self.term_options.limit_join(join).await
             });
             let Some(member) = shutdown.run_unless_triggered(join).await else { return Ok(None) };
             let member = member?;
             existence = GroupExistence::Existing;
             let started_at = Instant::now();
 
-            let tasks = run_member(member, self.ttl, &mut finished, &mut shutdown, task.clone());
+            let tasks = run_member(member, &self, &mut finished, &mut shutdown, task.clone());
             match Box::pin(tasks).await? {
                 TermOutcome::Finished(()) => return Ok(Some(())),
                 TermOutcome::ShutDown => return Ok(None),
@@ -74,7 +74,7 @@ impl ConsumerBuilder {
 /// partition whose task has returned `Ok` to `finished`.
 async fn run_member<E, F>(
     mut member: PartitionedConsumer,
-    grace_period: Duration,
+    builder: &ConsumerBuilder,
     finished: &mut BTreeSet<String>,
     shutdown: &mut ShutdownSignal<'_>,
     task: impl FnOnce(Consumer) -> F + Clone,
@@ -83,6 +83,7 @@ where
     F: Future<Output = Result<(), E>>,
     E: From<ConsumerError>,
 {
+    let end = builder.term_options.end.unwrap_or(NO_END);
     let stop_tasks = watch::Sender::new(());
     let mut backoffs = BTreeMap::new();
     let mut tasks = FuturesUnordered::new();
@@ -97,16 +98,21 @@ where
                     Err(error) => break Err(error),
                 }
             }
-            next = shutdown.run_unless_triggered(member.next_unfinished(Offset(u64::MAX), finished)) => match next {
+            next = shutdown.run_unless_triggered(member.next_unfinished(end, finished)) => match next {
                 Some(Ok(Some(consumer))) => {
                     let backoff = backoffs.remove(&consumer.group().name).unwrap_or_default();
-                    tasks.push(run_partition(consumer, backoff, grace_period, stop_tasks.subscribe(), task.clone()));
+                    tasks.push(run_partition(consumer, backoff, builder, stop_tasks.subscribe(), task.clone()));
                 }
                 Some(Ok(None)) => break Ok(TermOutcome::Finished(())),
                 // The next join fails if the group was deleted or repartitioned.
-                Some(Err(error)) if error.is_outage() || matches!(error, ConsumerError::Superseded) => {
-                    let group = member.group();
-                    warn_visibly!("consumer group {group} is joined again, and its tasks restart: {error}");
+                Some(Err(error))
+                    if error.is_outage() || matches!(error, ConsumerError::Superseded | ConsumerError::Deleted) =>
+                {
+                    builder.term_options.warn(&format!(
+                        "consumer group {} is joined again, and continues at its last commits: {}",
+                        member.group(),
+                        format_error_chain(&error)
+                    ));
                     break Ok(TermOutcome::Interrupted);
                 }
                 Some(Err(error)) => break Err(error.into()),
@@ -137,7 +143,7 @@ struct EndedTask<E> {
 async fn run_partition<E, F: Future<Output = Result<(), E>>>(
     consumer: Consumer,
     mut backoff: RestartBackoff,
-    grace_period: Duration,
+    builder: &ConsumerBuilder,
     mut stop: watch::Receiver<()>,
     task: impl FnOnce(Consumer) -> F,
 ) -> EndedTask<E> {
@@ -146,7 +152,7 @@ async fn run_partition<E, F: Future<Output = Result<(), E>>>(
     shutdown.run_unless_triggered(backoff.wait()).await;
 
     let started_at = Instant::now();
-    let outcome = run_term(consumer, grace_period, &mut shutdown, task).await;
+    let outcome = run_term(consumer, builder, &mut shutdown, task).await;
     backoff.record_interruption(started_at);
     EndedTask { partition, backoff, outcome }
 }

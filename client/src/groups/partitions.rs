@@ -11,13 +11,14 @@
 //! its share. If two members briefly disagree, the partition's lock decides.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::{BTreeMap, BTreeSet, VecDeque},
     future::pending,
     num::NonZeroU32,
     sync::Arc,
     time::Duration,
 };
 
+use futures_util::future::join_all;
 use tokio::{
     sync::watch,
     time::{sleep, timeout},
@@ -34,6 +35,7 @@ use crate::{
         error::{ConsumerError, PARTITIONS_MAX},
         group::GroupExt as _,
         lag::LagCountMode,
+        shared_reads::SharedReads,
     },
     keys::{
         backoff::CasBackoff,
@@ -46,7 +48,7 @@ use crate::{
     stored::{StoredValue as _, kinds},
 };
 
-/// How often [`PartitionedConsumer::next_before`] checks whether the other partitions have reached the end offset.
+/// How often [`PartitionedConsumer::next_unfinished`] checks whether the other partitions have reached the end offset.
 const END_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 impl ConsumerBuilder {
@@ -67,7 +69,7 @@ impl ConsumerBuilder {
     ///   the group.
     /// - [`ConsumerError::NameTaken`] if the name of the group or of a partition belongs to another group.
     /// - [`ConsumerError::Trimmed`] if repartitioning would hide records that the group missed.
-    /// - [`ConsumerError::Superseded`] if the group is deleted while this member waits.
+    /// - [`ConsumerError::Deleted`] if the group is deleted while this member waits.
     /// - [`ConsumerError::Lock`] if other members use a different number of partitions, or the TTL is invalid.
     /// - [`ConsumerError::InvalidName`] if the group's name is invalid.
     /// - Any other variant if a broker rejects a request or the client is closed.
@@ -120,6 +122,8 @@ impl ConsumerBuilder {
             member_watcher: members,
             partition_lock_watcher: locks,
             revoke_senders_by_partition: BTreeMap::new(),
+            acquired: VecDeque::new(),
+            shared_reads: SharedReads::default(),
         })
     }
 
@@ -164,7 +168,7 @@ impl ConsumerBuilder {
             let log = client.bounds(self.filter.topic_selector().as_deref()).await?;
             let position = match &existing {
                 // The group was deleted while this member waited. Recreating it would process every record again.
-                None if existed => return Err(ConsumerError::Superseded),
+                None if existed => return Err(ConsumerError::Deleted),
                 None if self.from_end => Some(log.end),
                 None => Some(log.first),
                 Some(existing) => match self.check_group_compatible(existing, Some(of)) {
@@ -280,6 +284,9 @@ pub struct PartitionedConsumer {
     partition_lock_watcher: Watcher,
     /// The partitions that this member holds, each with a channel that signals its revocation.
     revoke_senders_by_partition: BTreeMap<u32, watch::Sender<bool>>,
+    /// The results of the acquisitions that the caller has not received yet.
+    acquired: VecDeque<Result<Consumer, ConsumerError>>,
+    shared_reads: SharedReads,
 }
 
 impl PartitionedConsumer {
@@ -295,42 +302,37 @@ impl PartitionedConsumer {
     /// # Errors
     ///
     /// - [`ConsumerError::Lock`] with [`LockError::Lost`] if this member's lease has expired.
-    /// - [`ConsumerError::Superseded`] if the group was deleted or repartitioned.
+    /// - [`ConsumerError::Deleted`] if the group was deleted or repartitioned.
     /// - [`ConsumerError::Trimmed`] if records were trimmed before the partition processed them.
     /// - [`ConsumerError::FilterMismatch`] if the partition's filter changes while this member takes it over.
     /// - Any other variant if a request is rejected or times out, or if the client is closed.
     pub async fn next(&mut self) -> Result<Consumer, ConsumerError> {
         loop {
-            if let Some(consumer) = self.next_before(Offset(u64::MAX)).await? {
+            if let Some(consumer) = self.next_unfinished(Offset(u64::MAX), &BTreeSet::new()).await? {
                 return Ok(consumer);
             }
         }
     }
 
-    /// Like [`PartitionedConsumer::next`], but skips partitions that have reached the offset `end`, unless they have a
-    /// dead letter queued for retry. Returns `None` if no partition is left.
-    ///
-    /// # Errors
-    ///
-    /// Fails under the same conditions as [`PartitionedConsumer::next`]: when the lease has expired, the group was
-    /// deleted, unprocessed records were trimmed, or a request fails.
-    pub async fn next_before(&mut self, end: Offset) -> Result<Option<Consumer>, ConsumerError> {
-        self.next_unfinished(end, &BTreeSet::new()).await
-    }
-
-    /// Like [`PartitionedConsumer::next_before`], but also skips the partitions whose names are in `finished`.
+    /// Like [`PartitionedConsumer::next`], but skips the partitions whose names are in `finished`, and those that have
+    /// reached the offset `end` and have no dead letter queued for retry. Returns `None` if no partition is left.
     pub(super) async fn next_unfinished(
         &mut self,
         end: Offset,
         finished: &BTreeSet<String>,
     ) -> Result<Option<Consumer>, ConsumerError> {
         loop {
+            if let Some(acquired) = self.acquired.pop_front() {
+                return acquired.map(Some);
+            }
+
             let client = &self.builder.client;
             let members = client.locks().holders(&self.group.lock_name()).await?;
             let rank = members.iter().position(|member| member.lease == self.membership_lock.lease().id());
             let rank = rank.ok_or(LockError::Lost)?;
             let (share, first) =
                 partition_share_and_start(self.partition_count.get() as usize, members.len(), rank);
+            self.shared_reads.set_share(share, members.len());
             self.revoke_senders_by_partition.retain(|_, revoked| !revoked.is_closed());
             for (count, revoked) in self.revoke_senders_by_partition.values().enumerate() {
                 revoked.send_replace(count >= share);
@@ -338,7 +340,7 @@ impl PartitionedConsumer {
 
             let all = client.groups().partitions(&self.group.name).await?;
             if all.is_empty() {
-                return Err(ConsumerError::Superseded);
+                return Err(ConsumerError::Deleted);
             }
 
             let mut unfinished = Vec::new();
@@ -360,16 +362,17 @@ impl PartitionedConsumer {
                 // Members start at different partitions, so they rarely compete for the same lock.
                 let taken =
                     client.locks().holders_with_prefix(&format!("{}/", self.group.lock_name())).await?;
-                let is_free = |partition: &&&ConsumerGroupState| {
-                    taken.items.iter().all(|(name, _)| *name != partition.lock_name())
-                };
-                let (before, after) = unfinished.split_at(first.min(unfinished.len()));
-                for partition in after.iter().chain(before).filter(is_free) {
-                    if let Some(consumer) = self.try_acquire(partition).await? {
-                        return Ok(Some(consumer));
-                    }
+                let first = first.min(unfinished.len());
+                unfinished.rotate_left(first);
+                unfinished
+                    .retain(|partition| taken.items.iter().all(|(name, _)| *name != partition.lock_name()));
+                self.acquire_some(&unfinished, share).await;
+                if !self.acquired.is_empty() {
+                    self.shared_reads.expect_partition(self.revoke_senders_by_partition.len() < share);
+                    continue;
                 }
             }
+            self.shared_reads.expect_partition(false);
 
             let poll_timer = async {
                 match end {
@@ -405,11 +408,41 @@ impl PartitionedConsumer {
         }
     }
 
-    /// Makes this client the active member of a partition. Returns `None` if another member holds it.
-    async fn try_acquire(
-        &mut self,
+    /// Tries to acquire the `free` partitions in order, until there is a result in `acquired`.
+    ///
+    /// An acquisition takes about ten round trips, so several run at once. They at most double the member's partitions,
+    /// because members that start together would otherwise take all of them and hand most over again.
+    async fn acquire_some(&mut self, free: &[&ConsumerGroupState], share: usize) {
+        let held = self.revoke_senders_by_partition.len();
+        for partitions in free.chunks(held.clamp(1, share - held)) {
+            let mut attempts = Vec::new();
+            for partition in partitions {
+                attempts.push(self.builder.try_acquire_partition(partition, &self.shared_reads));
+            }
+
+            for attempt in join_all(attempts).await.into_iter().filter_map(Result::transpose) {
+                self.acquired.push_back(attempt.map(|(consumer, revoke)| {
+                    let partition = consumer.group().filter.partition;
+                    self.revoke_senders_by_partition
+                        .extend(partition.map(|partition| (partition.number, revoke)));
+                    consumer
+                }));
+            }
+            if !self.acquired.is_empty() {
+                return;
+            }
+        }
+    }
+}
+
+impl ConsumerBuilder {
+    /// Makes this client the active member of a partition, and also returns the channel that revokes it. Returns `None`
+    /// if another member holds it.
+    async fn try_acquire_partition(
+        &self,
         partition: &ConsumerGroupState,
-    ) -> Result<Option<Consumer>, ConsumerError> {
+        shared_reads: &SharedReads,
+    ) -> Result<Option<(Consumer, watch::Sender<bool>)>, ConsumerError> {
         let group = partition.name.clone();
         let filter = partition.filter.clone();
         let builder = ConsumerBuilder {
@@ -417,7 +450,8 @@ impl PartitionedConsumer {
             filter,
             may_change_filter: false,
             last_seen_group_layout: Arc::default(),
-            ..self.builder.clone()
+            shared_reads: Some(shared_reads.clone()),
+            ..self.clone()
         };
 
         let lock = builder
@@ -435,9 +469,7 @@ impl PartitionedConsumer {
             () = lock.lost() => return Err(LockError::Lost.into()),
             joined = builder.become_active_member(lock, Some(revoked), GroupExistence::Existing) => joined?,
         };
-        self.revoke_senders_by_partition
-            .extend(partition.filter.partition.map(|partition| (partition.number, revoke)));
-        Ok(Some(consumer))
+        Ok(Some((consumer, revoke)))
     }
 }
 

@@ -60,7 +60,8 @@ impl ProvenanceTracker {
 
     /// Returns the consumer groups that appear in the provenance of every record in `from..end`.
     pub(crate) fn groups_common_to_range(&self, from: Offset, end: Offset) -> GroupNames {
-        let runs = self.groups_by_offset_range.iter().skip_while(|(_, last, _)| *last < from);
+        let earlier_runs = self.groups_by_offset_range.partition_point(|(_, last, _)| *last < from);
+        let runs = self.groups_by_offset_range.range(earlier_runs..);
         let mut runs = runs.take_while(|(first, ..)| *first < end).map(|(.., groups)| groups);
         let Some(first) = runs.next() else { return GroupNames::new() };
         runs.fold(first.clone(), |common, groups| &common & groups)

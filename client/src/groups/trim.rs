@@ -13,7 +13,7 @@ use crate::{
         Rejection, RemovalId, TopicChange, TopicError, TrimRequest, UNNAMED_TOPIC, partition,
     },
     stored::{DecodeError, Listing},
-    warning::warn_visibly,
+    warning::{format_error_chain, warn_visibly},
 };
 
 /// Timeout for the log scan that finds the first unprocessed record of a group.
@@ -104,6 +104,7 @@ impl ClusterAdmin<'_> {
     pub async fn trim_log(self, before: Offset) -> Result<Offset, ConsumerError> {
         let result = self.trim_log_with(before, UnprocessedPolicy::Reject).await?;
         for error in &result.undecodable_groups {
+            let error = format_error_chain(error);
             warn_visibly!("the trim may have deleted records that a consumer group needs: {error}");
         }
         Ok(result.first)
@@ -264,7 +265,7 @@ impl Groups<'_> {
         // One record is enough to block a trim, so only the search for the first one has no time limit.
         let can_block = policy != UnprocessedPolicy::Delete;
         while started.elapsed() < SCAN_TIMEOUT || can_block && found.iter().all(|(_, count)| *count == 0) {
-            let next = timeout(self.client.config().request_timeout, tail.next_batch_before(end));
+            let next = timeout(self.client.config().request_timeout, tail.next_raw_batch_before(end));
             let Some(batch) = next.await.ok()?.ok()? else { break };
             if batch.batch.topic() != topic {
                 continue;
@@ -311,6 +312,7 @@ impl Groups<'_> {
         match self.count_exact_lags(&mut lags).await {
             // Storing the counts fails on a full disk, and an ACL may forbid the scan. The trim must still proceed.
             Err(error @ (ConsumerError::Kv(_) | ConsumerError::Tail(_))) => {
+                let error = format_error_chain(&error);
                 tracing::warn!(%error, "some consumer groups may report this trim as lost records");
             }
             counted => counted?,

@@ -12,9 +12,9 @@ use tokio::task::JoinHandle;
 use crate::{
     client::Client,
     error::TailError,
-    groups::error::ConsumerError,
+    groups::{error::ConsumerError, member_tail::MemberTail, shared_reads::SharedReads},
     protocol::{ConsumerGroupState, GroupLag, Offset, RemovalId},
-    records::{tail::Tail, tail_record::TailRecord},
+    records::tail_record::TailRecord,
     warning::warn_visibly,
 };
 
@@ -76,7 +76,7 @@ impl TrimPolicy {
 #[derive(Debug)]
 pub(crate) struct GroupTail {
     client: Client,
-    tail: Tail,
+    tail: MemberTail,
     policy: TrimPolicy,
     /// Replaces the tail after the log was trimmed past its position. Runs as a tokio task, so that reads stay cancel
     /// safe.
@@ -88,7 +88,7 @@ pub(crate) struct GroupTail {
 }
 
 impl GroupTail {
-    pub(super) fn new(client: Client, tail: Tail, policy: TrimPolicy, missed_records: u64) -> Self {
+    pub(super) fn new(client: Client, tail: MemberTail, policy: TrimPolicy, missed_records: u64) -> Self {
         Self {
             client,
             tail,
@@ -135,6 +135,7 @@ impl GroupTail {
                     let seen = group.processed.earlier + group.processed.later + uncommitted as u64;
                     let resume = resume_after_trim(
                         self.client.clone(),
+                        self.tail.shared_reads().cloned(),
                         group.clone(),
                         self.policy,
                         self.position(),
@@ -160,10 +161,9 @@ impl GroupTail {
     ) -> Result<(), ConsumerError> {
         // The records before `resumed_at` are already reported as missed, unless the member has received them.
         self.resumed_at = first_uncommitted.map_or(self.resumed_at, |first| first.min(self.resumed_at));
-        self.tail = self
-            .client
-            .tail_filtered(group.position.max(self.resumed_at), group.tail_filter(self.last_skipped_removal))
-            .await?;
+        let from = group.position.max(self.resumed_at);
+        let filter = group.tail_filter(self.last_skipped_removal);
+        self.tail = MemberTail::open(&self.client, self.tail.shared_reads(), from, filter).await?;
         self.resume_task = None;
         self.error = None;
         Ok(())
@@ -211,7 +211,7 @@ impl GroupTail {
 /// The tail that replaces a trimmed one.
 #[derive(Debug)]
 struct ResumedTail {
-    tail: Tail,
+    tail: MemberTail,
     missed_records: u64,
 }
 
@@ -219,6 +219,7 @@ struct ResumedTail {
 /// plus this member's uncommitted ones.
 async fn resume_after_trim(
     client: Client,
+    shared_reads: Option<SharedReads>,
     group: ConsumerGroupState,
     policy: TrimPolicy,
     read: Offset,
@@ -230,7 +231,8 @@ async fn resume_after_trim(
     lag.first_unprocessed = lag.first_unprocessed.max(read);
 
     // The tail reads ahead during the check, so the member advances even if each check outlasts the next removal.
-    let tail = client.tail_filtered(lag.first_remaining(), group.tail_filter(lag.last_removal)).await?;
+    let filter = group.tail_filter(lag.last_removal);
+    let tail = MemberTail::open(&client, shared_reads.as_ref(), lag.first_remaining(), filter).await?;
     let missed_records = policy.skip_or_fail(&client, &lag).await?;
     Ok(ResumedTail { tail, missed_records })
 }

@@ -54,6 +54,14 @@ impl UncommittedRecords {
         self.delivered.front().copied()
     }
 
+    /// Returns the offsets of the first `count` records that await a commit.
+    pub(super) fn first_offsets(&self, count: usize) -> Vec<Offset> {
+        if self.is_retrying() {
+            return self.retried.iter().take(count).map(|record| record.offset).collect();
+        }
+        self.delivered.iter().take(count).copied().collect()
+    }
+
     /// Returns the number of delivered records before `end`.
     pub(super) fn delivered_before(&self, end: Offset) -> usize {
         self.delivered.partition_point(|offset| *offset < end)

@@ -197,6 +197,7 @@ impl From<DecodeError> for IdSequenceError {
 impl IdSequenceError {
     /// Returns whether the cluster did not respond in time. A repeated allocation gets other ids, and may leave a gap.
     #[must_use]
+    #[doc(hidden)]
     pub fn is_outage(&self) -> bool {
         match self {
             Self::Call(error) => error.is_outage(),

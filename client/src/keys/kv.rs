@@ -27,7 +27,7 @@ use xxhash_rust::xxh3::xxh3_128;
 use crate::{
     IntoBytes,
     client::Client,
-    core::{NotAppliedError, OpenProducerFailure, SubscriptionFailure, Transaction},
+    core::{SubscriptionFailure, Transaction},
     error::{AppendError, CallError, OpenProducerError, TailError, is_outage},
     keys::{watch::Watcher, write_session::SessionKind},
     network::driver_commands::DriverCommand,
@@ -139,9 +139,7 @@ impl KvError {
     /// Converts the error of a write that was sent without a session.
     fn from_sessionless_write(error: CallError) -> Self {
         match error {
-            CallError::Rejected(rejection) => {
-                Self::Write(AppendError::Failed(NotAppliedError::Rejected(rejection)))
-            }
+            CallError::Rejected(rejection) => Self::Write(AppendError::from_rejection(rejection)),
             CallError::Unknown { last, source } => Self::Write(AppendError::Unknown { last, source }),
             CallError::Closed => Self::Write(AppendError::Closed),
             not_applied => Self::Read(not_applied),
@@ -151,6 +149,7 @@ impl KvError {
     /// Returns whether the cluster did not respond in time. A write may still have been applied: see
     /// [`KvError::outcome`].
     #[must_use]
+    #[doc(hidden)]
     pub fn is_outage(&self) -> bool {
         match self {
             Self::Read(error) => error.is_outage(),
@@ -166,9 +165,9 @@ impl KvError {
     #[must_use]
     pub fn rejection(&self) -> Option<&Rejection> {
         match self {
-            Self::Read(CallError::Rejected(rejection))
-            | Self::Session(OpenProducerError::Failed(OpenProducerFailure::Rejected(rejection)))
-            | Self::Write(AppendError::Failed(NotAppliedError::Rejected(rejection))) => Some(rejection),
+            Self::Read(CallError::Rejected(rejection)) => Some(rejection),
+            Self::Session(error) => error.rejection(),
+            Self::Write(error) => error.rejection(),
             _ => None,
         }
     }
@@ -178,8 +177,8 @@ impl KvError {
     #[must_use]
     #[doc(hidden)]
     pub fn with_manage_rule(mut self) -> Self {
-        if let Self::Read(CallError::Rejected(rejection))
-        | Self::Write(AppendError::Failed(NotAppliedError::Rejected(rejection))) = &mut self
+        if let Self::Read(CallError::Rejected(rejection)) | Self::Write(AppendError::Rejected(rejection)) =
+            &mut self
             && let Rejection::PermissionDenied { missing_rule, .. } = rejection
             && let Ok(AclRule::Use { namespace, names }) = missing_rule.parse()
         {
@@ -713,18 +712,11 @@ fn is_full(error: &KvError, resource: LimitedResourceKind) -> bool {
 
 /// Returns whether the brokers rejected a write because of its content rather than its session.
 fn is_content_rejection(error: &AppendError) -> bool {
-    matches!(error, AppendError::Failed(NotAppliedError::Rejected(rejection))
-        if !matches!(rejection, Rejection::SessionExpired | Rejection::Fenced { .. }))
+    matches!(error, AppendError::Rejected(rejection) if *rejection != Rejection::SessionExpired)
 }
 
 /// Returns whether a write definitely failed, and only because its session expired or an earlier write broke the
 /// session.
 fn is_session_failure(error: &AppendError) -> bool {
-    matches!(
-        error,
-        AppendError::Broken
-            | AppendError::Failed(
-                NotAppliedError::EarlierBatchFailed | NotAppliedError::Rejected(Rejection::SessionExpired)
-            )
-    )
+    matches!(error, AppendError::Broken | AppendError::Rejected(Rejection::SessionExpired))
 }

@@ -156,6 +156,7 @@ pub enum LockError {
 impl LockError {
     /// Returns whether the cluster was unreachable, or this client missed its keep-alives and lost its lease.
     #[must_use]
+    #[doc(hidden)]
     pub fn is_outage(&self) -> bool {
         match self {
             Self::Lost => true,

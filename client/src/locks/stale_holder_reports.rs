@@ -10,7 +10,7 @@ use tokio::time::timeout;
 use crate::{
     Locks,
     client::{Client, REVOKE_TIMEOUT},
-    core::{NotAppliedError, Transaction},
+    core::Transaction,
     error::{AppendError, CallError},
     keys::kv::KvError,
     locks::lock::LockQueueEntry,
@@ -81,12 +81,7 @@ impl Locks<'_> {
 impl Client {
     /// Writes a report if a write was rejected because its fencing token is stale.
     pub(crate) async fn report_if_stale_holder(&self, error: &AppendError) {
-        if let AppendError::Failed(NotAppliedError::Rejected(Rejection::FencingTokenRequired {
-            scope,
-            token,
-            ..
-        })) = error
-        {
+        if let Some(Rejection::FencingTokenRequired { scope, token, .. }) = error.rejection() {
             let at_ms = self.config().wall_clock_ms();
             let attempt = RejectedWriteReport { scope: scope.clone(), needed: *token, at_ms };
             // The report is best effort: the write is rejected either way.

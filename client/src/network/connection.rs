@@ -372,10 +372,11 @@ impl ConnectionTask {
                 return Err(BrokerConnectionError::CredentialsRotated);
             };
 
-            if last_warning != error.to_string() {
-                tracing::warn!(broker = %self.destination.broker, error = &error as &dyn std::error::Error,
+            let error = crate::format_error_chain(&error);
+            if last_warning != error {
+                tracing::warn!(broker = %self.destination.broker, %error,
                     "cannot connect with the new certificates; keeping the existing connection");
-                last_warning = error.to_string();
+                last_warning = error;
             }
         }
     }

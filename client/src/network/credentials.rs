@@ -93,7 +93,7 @@ impl Credentials {
             match LoadedCredentials::load(&self.source) {
                 Ok(set) => state.current = Arc::new(set),
                 Err(error) => tracing::warn!(
-                    error = &error as &dyn std::error::Error,
+                    error = %crate::format_error_chain(&error),
                     "the new certificates are invalid; keeping the old ones"
                 ),
             }

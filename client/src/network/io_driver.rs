@@ -52,7 +52,7 @@ use crate::{
     },
     records::{append_result::AppendAck, record_accumulator::RecordAccumulator},
     stats::ClientStats,
-    warning::warn_visibly,
+    warning::{format_error_chain, warn_visibly},
 };
 
 /// Capacity of the queue of connection events. While it is full, the connections are not read.
@@ -488,7 +488,10 @@ impl ClientDriver {
                 return accumulator.has_open_batch();
             }
             if let Some(error) = accumulator.waiters.failures.take_unreported() {
-                warn_visibly!("a write of a closed or dropped producer has failed: {error}");
+                warn_visibly!(
+                    "a write of a closed or dropped producer has failed: {}",
+                    format_error_chain(&error)
+                );
                 self.unreported_append_error.get_or_insert(error);
             }
             self.accumulators.remove(key);
@@ -527,7 +530,7 @@ impl ClientDriver {
             (LeaderOutage::None, None) => LeaderOutage::Since(now),
             (LeaderOutage::Since(since), None) if now >= since.after(self.outage_warning_delay()) => {
                 let cause =
-                    self.health.borrow().most_serious_link_error().map(|link_error| link_error.to_string());
+                    self.health.borrow().most_serious_link_error().map(|error| format_error_chain(&error));
                 tracing::warn!(target: "sequor_client::outage", cause, "cannot reach a leader");
                 self.stats.outages += 1;
                 LeaderOutage::Reported
@@ -591,12 +594,11 @@ impl ClientDriver {
     }
 
     fn send(&mut self, broker: BrokerId, id: RequestId, context: &RequestMetadata, request: &Request) {
-        let now = self.now();
         let frame = match encode_request(id, context, request) {
             Ok(frame) => frame,
             // Reject locally what a broker would reject as invalid.
             Err(rejection) => {
-                return self.core.handle_unencodable_request(now, broker, id, rejection);
+                return self.core.handle_unencodable_request(self.now(), broker, id, rejection);
             }
         };
 
@@ -672,8 +674,8 @@ impl ClientDriver {
                 });
             }
             ClientCoreEvent::HandshakeFailed { broker, reason } => {
-                tracing::warn!(%broker, error = &reason as &dyn std::error::Error, "the broker is incompatible with \
-                    this client");
+                let error = format_error_chain(&reason);
+                tracing::warn!(%broker, %error, "the broker is incompatible with this client");
                 self.record_link_error(broker, BrokerConnectionError::Hello(reason));
             }
             ClientCoreEvent::Opened { producer, state } => self.on_producer_opened(producer, state),
@@ -758,7 +760,8 @@ impl ClientDriver {
             OpenProducerFailure::TimedOut { last } => {
                 OpenProducerError::TimedOut { last, source: self.health.borrow().most_serious_link_error() }
             }
-            reason => OpenProducerError::Failed(reason),
+            OpenProducerFailure::Rejected(rejection) => OpenProducerError::from_rejection(rejection),
+            OpenProducerFailure::Gap { from, next } => OpenProducerError::Gap { from, next },
         }));
     }
 

@@ -195,6 +195,10 @@ impl WriteWaiters {
 
     /// Returns the index of the waiter whose write contains this sequence number.
     fn find_waiter_index(&self, sequence: Sequence) -> usize {
+        // Outcomes usually arrive in order, and a search through a long queue is slow.
+        if self.waiters.front().is_some_and(|oldest| oldest.first_sequence == sequence) {
+            return 0;
+        }
         self.waiters
             .partition_point(|caller| caller.first_sequence.plus(caller.sequence_count.into()) <= sequence)
     }
@@ -241,7 +245,13 @@ impl WriteWaiters {
             BatchOutcome::Failed(NotAppliedError::TimedOut { last }) => {
                 Err(AppendError::TimedOut { last, source: connection_error() })
             }
-            BatchOutcome::Failed(error) => Err(AppendError::Failed(error)),
+            BatchOutcome::Failed(NotAppliedError::Rejected(rejection)) => {
+                Err(AppendError::from_rejection(rejection))
+            }
+            BatchOutcome::Failed(NotAppliedError::EarlierBatchFailed) => Err(AppendError::Broken),
+            BatchOutcome::Failed(NotAppliedError::NoSuchBroker { .. }) => {
+                unreachable!("a write names no broker")
+            }
             BatchOutcome::Unknown { last } => Err(AppendError::Unknown { last, source: connection_error() }),
         };
 
@@ -360,7 +370,7 @@ fn combine_outcomes(parts: &[SequenceRangeOutcome]) -> CallerResult {
 impl From<EnqueueError> for AppendError {
     fn from(rejected: EnqueueError) -> Self {
         match rejected {
-            EnqueueError::Fenced { by } => Self::Fenced { by },
+            EnqueueError::Ended(rejection) => Self::from_rejection(rejection),
             EnqueueError::Empty => Self::Empty,
             EnqueueError::NotOpen | EnqueueError::Broken => Self::Broken,
         }

@@ -22,7 +22,6 @@ use tokio::{sync::Mutex, task::unconstrained, time::timeout};
 use crate::{
     IntoBytes,
     client::{Client, REVOKE_TIMEOUT},
-    core::{NotAppliedError, OpenProducerFailure},
     error::{AppendError, OpenProducerError, is_outage},
     locks::lock::{Lock, LockBuilder, LockError},
     protocol::{CompressionCodec, FenceScope, ProducerInfo, batch::Record},
@@ -146,8 +145,7 @@ impl ElectedProducerBuilder {
                     });
                 }
                 Err(OpenProducerError::TimedOut { last, .. }) if is_outage(last.as_ref()) => {}
-                Err(OpenProducerError::Failed(OpenProducerFailure::Rejected(rejection)))
-                    if rejection.is_producer_fenced() => {}
+                Err(OpenProducerError::Fenced(_)) => {}
                 Err(error) => return Err(error.into()),
             }
         }
@@ -297,13 +295,9 @@ impl AppendError {
     #[must_use]
     pub fn is_resolved_by_election(&self) -> bool {
         match self {
-            Self::Failed(NotAppliedError::Rejected(rejection)) => rejection.is_producer_fenced(),
-            Self::Fenced { .. }
-            | Self::Broken
-            | Self::Failed(_)
-            | Self::TimedOut { .. }
-            | Self::Unknown { .. } => true,
-            Self::Record(_)
+            Self::Fenced(_) | Self::Broken | Self::TimedOut { .. } | Self::Unknown { .. } => true,
+            Self::Rejected(_)
+            | Self::Record(_)
             | Self::Empty
             | Self::AlreadyClosed
             | Self::BatchTooLarge { .. }

@@ -4,6 +4,7 @@ pub(crate) mod ack_waiters;
 pub(crate) mod append_once;
 pub(crate) mod append_result;
 pub(crate) mod elected_producer;
+pub(crate) mod loaded_topic;
 pub(crate) mod open_transaction;
 pub(crate) mod producer;
 pub(crate) mod producer_admin;

@@ -15,7 +15,7 @@ use futures_util::FutureExt;
 use tokio::sync::OwnedMutexGuard;
 
 use crate::{
-    AckFuture, AppendError, NotAppliedError, Producer, Transaction,
+    AckFuture, AppendError, Producer, Transaction,
     protocol::{
         Op, StageTarget, StagedAction, Token, TransactionOwner, TransactionResult,
         batch::{BatchBuilder, BatchPushError, Record},
@@ -92,11 +92,10 @@ impl Producer {
     ///
     /// # Errors
     ///
-    /// Fails like [`Producer::begin`], and returns [`AppendError::Failed`] if the timeout is out of range.
+    /// Fails like [`Producer::begin`], and returns [`AppendError::Rejected`] if the timeout is out of range.
     pub async fn begin_with_timeout(&self, timeout: Duration) -> Result<OpenTransaction, AppendError> {
         let timeout_ms = u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX);
-        check_transaction_timeout(timeout_ms)
-            .map_err(|it| AppendError::Failed(NotAppliedError::Rejected(it)))?;
+        check_transaction_timeout(timeout_ms).map_err(AppendError::Rejected)?;
         let transaction_lock = self.lock_transaction().await?;
         self.check_writable()?;
         Ok(OpenTransaction {
@@ -124,7 +123,7 @@ impl OpenTransaction {
     /// Nothing of the transaction is written after an error, and all later calls return it again:
     ///
     /// - [`AppendError::Record`] if the record exceeds a size limit.
-    /// - [`AppendError::Failed`] if a broker has rejected an earlier batch. The rejection is
+    /// - [`AppendError::Rejected`] if a broker has rejected an earlier batch. The rejection is
     ///   [`Rejection::Transaction`](crate::Rejection::Transaction) if the transaction is too large, has expired or was
     ///   aborted.
     /// - [`AppendError::TimedOut`] if an earlier batch has timed out.

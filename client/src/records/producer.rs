@@ -243,9 +243,9 @@ impl Producer {
     /// The record was not written:
     ///
     /// - [`AppendError::Record`] if it exceeds a size limit.
-    /// - [`AppendError::Fenced`] if a newer epoch has opened the producer name.
+    /// - [`AppendError::Fenced`] if another client has opened the name, or the lock that protects it has ended.
     /// - [`AppendError::Broken`] if an earlier failure has made the producer unusable.
-    /// - [`AppendError::Failed`] if a broker rejected it or an earlier batch failed.
+    /// - [`AppendError::Rejected`] if a broker rejected it for another reason.
     /// - [`AppendError::TimedOut`] if the request timed out.
     /// - [`AppendError::AlreadyClosed`] if the client is closed.
     ///
@@ -456,9 +456,9 @@ impl Producer {
     ///
     /// # Errors
     ///
-    /// - [`AppendError::Failed`] if a broker rejects the transaction, or [`AppendError::TimedOut`] if it times out. It
-    ///   was not applied.
-    /// - [`AppendError::Fenced`] or [`AppendError::Broken`] if the producer can no longer write. Nothing was sent.
+    /// - [`AppendError::Rejected`] if a broker rejects the transaction, or [`AppendError::TimedOut`] if it times out.
+    ///   It was not applied.
+    /// - [`AppendError::Fenced`] or [`AppendError::Broken`] if the producer can no longer write. It was not applied.
     /// - [`AppendError::Unknown`] or [`AppendError::Closed`] if the deadline passes or the client is closed before the
     ///   outcome is known. It may have been applied.
     pub async fn transact(&self, transaction: Transaction) -> Result<TransactionResult, AppendError> {

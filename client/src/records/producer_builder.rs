@@ -7,13 +7,13 @@ use tokio::time::Instant;
 use crate::{
     client::Client,
     config::clamp_request_timeout,
-    core::{ProducerOptions, SequenceMode},
+    core::{ProducerOptions, SendWindow, SequenceMode},
     error::OpenProducerError,
     locks::suspend_aware_clock::Stopwatch,
     network::driver_commands::{DriverCommand, ProducerIdentity},
     protocol::{
         Acks, CompressionCodec, Sequence,
-        limits::{BATCH_BYTES_MAX, BATCH_RECORDS_MAX, IN_FLIGHT_BATCHES_MAX},
+        limits::{BATCH_BYTES_MAX, BATCH_RECORDS_MAX},
     },
     records::{
         producer::{Producer, ProducerSettings},
@@ -36,9 +36,8 @@ impl Client {
     /// producer belongs to a session, which this client keeps alive while the producer is open. The session expires
     /// after `ttl` (500 ms to an hour) without a keep-alive.
     ///
-    /// Each record is written once, across retries and leader changes. After the session has expired, the brokers
-    /// reject its writes with [`SessionExpired`](crate::protocol::Rejection::SessionExpired), and later calls return
-    /// [`AppendError::Broken`](crate::AppendError::Broken): open a new one.
+    /// Each record is written once, across retries and leader changes. After the session has expired, all writes
+    /// are rejected with [`SessionExpired`](crate::protocol::Rejection::SessionExpired): open a new producer.
     pub fn anonymous_producer(&self, ttl: Duration) -> ProducerBuilder {
         ProducerBuilder::new(self.clone(), ProducerIdentity::Session(ttl))
     }
@@ -66,8 +65,8 @@ impl ProducerBuilder {
         };
         let request_timeout = config.request_timeout;
         let in_flight_bytes = config.in_flight_bytes;
-        let in_flight_batches_max = config.in_flight_batches;
-        let options = ProducerOptions { in_flight_batches_max, ..ProducerOptions::default() };
+        let window = config.in_flight_batches.map_or(SendWindow::Adaptive, SendWindow::Fixed);
+        let options = ProducerOptions { window, ..ProducerOptions::default() };
         Self { client, identity, request_timeout, in_flight_bytes, limits, options }
     }
 
@@ -114,10 +113,10 @@ impl ProducerBuilder {
         self
     }
 
-    /// Sets the maximum number of batches in flight, from 1 to [`IN_FLIGHT_BATCHES_MAX`]. Default: the client's
-    /// setting.
+    /// Sets a fixed limit on the batches and transactions in flight, from 1 to 4,096. Default: the client's
+    /// [setting](crate::Config::in_flight_batches).
     pub fn in_flight(mut self, batches: usize) -> Self {
-        self.options.in_flight_batches_max = batches.clamp(1, IN_FLIGHT_BATCHES_MAX);
+        self.options.window = SendWindow::Fixed(batches);
         self
     }
 
@@ -145,19 +144,19 @@ impl ProducerBuilder {
     ///
     /// # Errors
     ///
-    /// - [`OpenProducerError::Failed`] if a broker rejects the request (for example, because the name is retired or an
-    ///   ACL denies it), or if [`ProducerBuilder::from_sequence`] would leave a gap.
+    /// - [`OpenProducerError::Fenced`] if another client opens the name at the same time, or a lock protects it.
+    /// - [`OpenProducerError::Rejected`] if the name is invalid or retired, or an ACL denies it.
+    /// - [`OpenProducerError::Gap`] if [`ProducerBuilder::from_sequence`] would leave a gap.
     /// - [`OpenProducerError::TimedOut`] if the request times out. The previous writer may still have been fenced.
     /// - [`OpenProducerError::Closed`] if the client is closed.
     ///
     /// In all cases, no record was written.
     pub async fn open(self) -> Result<Producer, OpenProducerError> {
         let Self { client, identity, request_timeout, in_flight_bytes, limits, options } = self;
-        let in_flight_batches_max = options.in_flight_batches_max;
         let settings = ProducerSettings {
             request_timeout,
             in_flight_bytes_max: in_flight_bytes,
-            in_flight_batches_max,
+            in_flight_batches_max: options.window.writes_max(),
             codec: limits.codec,
             has_external_sequence: options.sequence_mode == SequenceMode::External
                 || options.first_sequence.is_some(),

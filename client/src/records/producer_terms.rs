@@ -9,7 +9,7 @@ use crate::{
     error::AppendError,
     records::elected_producer::{ElectedProducer, ElectedProducerBuilder, ElectionError},
     terms::{LEASE_EXPIRED, RestartBackoff, ShutdownSignal, TermOutcome, is_result_valid},
-    warning::warn_visibly,
+    warning::{format_error_chain, warn_visibly},
 };
 
 impl ElectedProducerBuilder {
@@ -168,12 +168,15 @@ impl<'a> ProducerTerms<'a> {
             (Ok(()), TermOutcome::Finished(result)) => return result.map(TermOutcome::Finished),
             (Ok(()), _) if is_shutting_down => return Ok(TermOutcome::ShutDown),
             (Err(error), _) if is_shutting_down => {
+                let error = format_error_chain(&error);
                 warn_visibly!("elected producer {name} leaves its last records to the next leader: {error}");
                 return Ok(TermOutcome::ShutDown);
             }
             (Ok(()), _) => LEASE_EXPIRED.to_owned(),
-            (Err(AppendError::Broken), _) => "a write followed a cancelled one".to_owned(),
-            (Err(error), _) => error.to_string(),
+            (Err(AppendError::Broken), _) => {
+                "a write followed one that was cancelled or has failed".to_owned()
+            }
+            (Err(error), _) => format_error_chain(&error),
         };
         warn_visibly!("elected producer {name} campaigns again, and restarts its task: {cause}");
         self.backoff.record_interruption(started_at);

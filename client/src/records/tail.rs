@@ -9,7 +9,7 @@ use std::{
     task::{Context, Poll, ready},
 };
 
-use futures_util::Stream;
+use futures_util::{FutureExt as _, Stream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 
 use crate::{
@@ -63,6 +63,8 @@ pub struct Tail {
     end: Offset,
     /// The last offset for which the tail has requested a progress notification.
     awaited_offset: Offset,
+    /// An error that has ended a batch of [`Tail::next_batch`], and that the next read returns.
+    deferred_error: Option<TailError>,
     /// Whether the stream has yielded its error.
     is_terminated: bool,
 }
@@ -127,6 +129,7 @@ impl Client {
             buffered_end_offset: from,
             end: from,
             awaited_offset: from,
+            deferred_error: None,
             is_terminated: false,
         })
     }
@@ -243,24 +246,46 @@ impl Tail {
         }
     }
 
-    /// Waits for the next batch that has a matching record, without a timeout, or returns the rest of a batch that
-    /// [`Tail::recv`] has started. Cancel safe.
+    /// Waits for the next record, and returns it with the records that are already buffered: at least one and at most
+    /// `max`, like [`Consumer::next_batch`](crate::Consumer::next_batch). Cancel safe.
     ///
     /// # Errors
     ///
-    /// Fails under the same conditions as [`Tail::recv`]: when the subscription is rejected, a batch cannot be read, or
-    /// the client is closed.
-    pub async fn next_batch(&mut self) -> Result<TailBatch, TailError> {
-        Ok(self.next_batch_before(NO_END).await?.expect("no log reaches this offset"))
+    /// Fails under the same conditions as [`Tail::recv`], but only after all earlier records were returned.
+    pub async fn next_batch(&mut self, max: usize) -> Result<Vec<TailRecord>, TailError> {
+        let mut batch = vec![self.recv().await?];
+        while batch.len() < max
+            && let Some(next) = self.recv().now_or_never()
+        {
+            match next {
+                Ok(record) => batch.push(record),
+                Err(error) => {
+                    self.deferred_error = Some(error);
+                    break;
+                }
+            }
+        }
+        Ok(batch)
     }
 
-    /// Like [`Tail::next_batch`], but returns only records before the offset `end`, and `None` if there are no more.
+    /// Waits for the next batch of a producer that has a matching record, without a timeout, or returns the rest of a
+    /// batch that [`Tail::recv`] has started. Its records can be read without allocations. Cancel safe.
     ///
     /// # Errors
     ///
     /// Fails under the same conditions as [`Tail::recv`]: when the subscription is rejected, a batch cannot be read, or
     /// the client is closed.
-    pub async fn next_batch_before(&mut self, end: Offset) -> Result<Option<TailBatch>, TailError> {
+    pub async fn next_raw_batch(&mut self) -> Result<TailBatch, TailError> {
+        Ok(self.next_raw_batch_before(NO_END).await?.expect("no log reaches this offset"))
+    }
+
+    /// Like [`Tail::next_raw_batch`], but returns only records before the offset `end`, and `None` if none are left.
+    ///
+    /// # Errors
+    ///
+    /// Fails under the same conditions as [`Tail::recv`]: when the subscription is rejected, a batch cannot be read, or
+    /// the client is closed.
+    pub async fn next_raw_batch_before(&mut self, end: Offset) -> Result<Option<TailBatch>, TailError> {
         if let (Some(mut started), Some(unread)) = (self.current_batch.take(), self.buffered_records.front())
         {
             self.buffered_batches.push_front(started.split_off(unread.offset));
@@ -277,7 +302,7 @@ impl Tail {
     }
 
     /// Removes the next batch from the buffer, or its part before `end`.
-    fn poll_batch(
+    pub(crate) fn poll_batch(
         &mut self,
         context: &mut Context<'_>,
         end: Offset,
@@ -299,6 +324,9 @@ impl Tail {
 
             if self.position >= end {
                 return Poll::Ready(Ok(None));
+            }
+            if let Some(error) = self.deferred_error.take() {
+                return Poll::Ready(Err(error));
             }
             let Poll::Ready(delivery) = self.deliveries.poll_recv(context) else {
                 self.request_progress_at(end);

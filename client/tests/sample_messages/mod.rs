@@ -324,6 +324,7 @@ fn txn_request() -> TxnRequest {
         Compare::Modified(key(), CompareOp::Greater, Revision(6)),
         Compare::Lease(key(), CompareOp::Equal, LeaseId(300)),
         Compare::End(CompareOp::Equal, Offset(908)),
+        Compare::TopicUnchanged { topic: "account/42".into(), id: Some(TopicId(3)), end: Offset(17) },
     ];
 
     let steps = vec![

@@ -5,7 +5,7 @@ use std::{env, time::Duration};
 use sequor_client::{
     Address, AppendError, BrokerConnectionError, CallError, Client, Config, ConnectError, ContextFileError,
     KvError, OpenProducerError, TailError,
-    core::{NotAppliedError, OpenProducerFailure, SubscriptionFailure},
+    core::SubscriptionFailure,
     protocol::{BrokerId, Member, Rejection, Token},
 };
 use tokio::time::timeout;
@@ -132,11 +132,9 @@ impl HasExitCode for ConnectError {
 impl HasExitCode for OpenProducerError {
     fn exit_code(&self) -> CliExitCode {
         match self {
-            Self::Failed(OpenProducerFailure::Rejected(rejection)) => rejection_exit_code(rejection),
-            Self::Failed(OpenProducerFailure::Gap { .. }) => CliExitCode::Precondition,
-            Self::Failed(OpenProducerFailure::TimedOut { .. }) | Self::TimedOut { .. } => {
-                CliExitCode::Unreachable
-            }
+            Self::Rejected(rejection) => rejection_exit_code(rejection),
+            Self::Fenced(_) | Self::Gap { .. } => CliExitCode::Precondition,
+            Self::TimedOut { .. } => CliExitCode::Unreachable,
             _ => CliExitCode::Error,
         }
     }
@@ -145,12 +143,10 @@ impl HasExitCode for OpenProducerError {
 impl HasExitCode for AppendError {
     fn exit_code(&self) -> CliExitCode {
         match self {
-            Self::Fenced { .. } | Self::AlreadyCommitted { .. } => CliExitCode::Precondition,
+            Self::Fenced(_) | Self::AlreadyCommitted { .. } => CliExitCode::Precondition,
             Self::PartlyWritten { source, .. } => source.exit_code(),
-            Self::Failed(NotAppliedError::Rejected(rejection)) => rejection_exit_code(rejection),
-            Self::Failed(NotAppliedError::TimedOut { .. }) | Self::TimedOut { .. } | Self::Unknown { .. } => {
-                CliExitCode::Unreachable
-            }
+            Self::Rejected(rejection) => rejection_exit_code(rejection),
+            Self::TimedOut { .. } | Self::Unknown { .. } => CliExitCode::Unreachable,
             _ => CliExitCode::Error,
         }
     }

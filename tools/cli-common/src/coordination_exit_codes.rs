@@ -26,6 +26,7 @@ impl HasExitCode for ConsumerError {
     fn exit_code(&self) -> CliExitCode {
         match self {
             Self::Superseded
+            | Self::Deleted
             | Self::Reconfigured
             | Self::FilterMismatch(_)
             | Self::PartitionCountMismatch(_)

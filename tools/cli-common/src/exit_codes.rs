@@ -11,7 +11,7 @@
 //! Library errors get their exit code from [`HasExitCode`]. Define a dedicated error type only if a caller matches on
 //! it.
 
-use std::{error::Error, fmt, io, process::ExitCode};
+use std::{error::Error, fmt, io, process::ExitCode, sync::Arc};
 
 /// The exit codes of the program.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -53,7 +53,7 @@ impl From<CliExitCode> for ExitCode {
 impl CliExitCode {
     /// Creates a failure with this exit code and the message `text`.
     pub fn with_message(self, text: impl Into<String>) -> CliError {
-        CliError::Message { exit: self, text: text.into(), causes: Vec::new() }
+        CliError::Message { exit: self, text: text.into(), causes: Vec::new(), source: None }
     }
 }
 
@@ -69,8 +69,9 @@ impl HasExitCode for io::Error {
     }
 }
 
-/// The reason why a command did not succeed.
-#[derive(Clone, Debug, PartialEq, Eq)]
+/// The reason why a command did not succeed. It has no `PartialEq`, so that no code depends on the text of a message:
+/// use [`CliError::downcast_ref`].
+#[derive(Clone, Debug)]
 pub enum CliError {
     /// The reader of stdout has closed the pipe, as in `tail | head`. This is not reported as an error.
     BrokenPipe,
@@ -84,12 +85,14 @@ pub enum CliError {
         text: String,
         /// The messages of the error's sources, down to the root cause.
         causes: Vec<String>,
+        /// The error that this one was converted from. `text` and `causes` already have its messages.
+        source: Option<Arc<dyn Error + Send + Sync>>,
     },
 }
 
 impl<E: HasExitCode> From<E> for CliError {
     fn from(error: E) -> Self {
-        Self::Message { exit: error.exit_code(), text: error.to_string(), causes: cause_messages(&error) }
+        Self::from_source(error.exit_code(), Arc::new(error))
     }
 }
 
@@ -99,11 +102,7 @@ impl From<Box<dyn Error + Send + Sync>> for CliError {
     fn from(error: Box<dyn Error + Send + Sync>) -> Self {
         match error.downcast::<Self>() {
             Ok(failure) => *failure,
-            Err(error) => Self::Message {
-                exit: CliExitCode::Error,
-                text: error.to_string(),
-                causes: cause_messages(&*error),
-            },
+            Err(error) => Self::from_source(CliExitCode::Error, error.into()),
         }
     }
 }
@@ -162,13 +161,35 @@ pub fn cause_messages(error: &(dyn Error + 'static)) -> Vec<String> {
 }
 
 impl CliError {
+    fn from_source(exit: CliExitCode, source: Arc<dyn Error + Send + Sync>) -> Self {
+        Self::Message {
+            exit,
+            text: source.to_string(),
+            causes: cause_messages(&*source),
+            source: Some(source),
+        }
+    }
+
+    /// Returns the error that this one was converted from, if it has the type `E`. Added context does not hide it.
+    #[must_use]
+    pub fn downcast_ref<E: Error + 'static>(&self) -> Option<&E> {
+        let Self::Message { source: Some(source), .. } = self else { return None };
+        source.downcast_ref()
+    }
+
+    /// Returns whether this error was converted from one of the type `E`.
+    #[must_use]
+    pub fn is<E: Error + 'static>(&self) -> bool {
+        self.downcast_ref::<E>().is_some()
+    }
+
     /// Sets a new message. The previous message becomes the first cause, and the exit code stays.
     #[must_use]
     pub fn context(self, text: impl Into<String>) -> Self {
         match self {
-            Self::Message { exit, text: cause, mut causes } => {
+            Self::Message { exit, text: cause, mut causes, source } => {
                 causes.insert(0, cause);
-                Self::Message { exit, text: text.into(), causes }
+                Self::Message { exit, text: text.into(), causes, source }
             }
             other => other,
         }
@@ -190,5 +211,22 @@ impl CliError {
             causes.extend(state());
         }
         self
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use sequor_client::LockError;
+
+    use super::*;
+
+    #[test]
+    fn typed_error_is_found_under_context_but_not_by_its_text() {
+        let failure = CliError::from(LockError::Lost).context("cannot run the step");
+        assert!(matches!(failure.downcast_ref::<LockError>(), Some(LockError::Lost)));
+        assert!(!failure.is::<io::Error>());
+
+        let same_text = CliExitCode::Precondition.with_message(LockError::Lost.to_string());
+        assert!(!same_text.is::<LockError>());
     }
 }

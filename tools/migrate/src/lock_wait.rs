@@ -5,12 +5,8 @@
 
 use std::{convert::Infallible, time::Duration};
 
-use sequor_cli_common::{
-    connection,
-    exit_codes::{CliExitCode, HasExitCode as _},
-    process_lifecycle::print_progress,
-    reports::migrations::format_event,
-};
+use sequor_cli_common::{connection, process_lifecycle::print_progress, reports::migrations::format_event};
+use sequor_client::ErrorKind;
 use sequor_migrate_state::{MigrationRunner, Migrator, MigratorError};
 use tokio::time::sleep;
 
@@ -20,8 +16,13 @@ pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Returns whether the cluster was unreachable, or this process's lease expired.
 pub(crate) fn is_outage(error: &MigratorError) -> bool {
-    matches!(error, MigratorError::Lock(error) if error.is_outage())
-        || error.exit_code() == CliExitCode::Unreachable
+    let is_timeout = |kind| matches!(kind, ErrorKind::Unavailable | ErrorKind::OutcomeUnknown);
+    match error {
+        MigratorError::Lock(error) => error.is_outage() || is_timeout(error.kind()),
+        MigratorError::Call(error) => is_timeout(error.kind()),
+        MigratorError::Kv(error) => is_timeout(error.kind()),
+        _ => false,
+    }
 }
 
 /// Acquires the migration lock, retrying through outages. While waiting, prints the progress of the current runner.

@@ -194,9 +194,12 @@ mod tests {
     fn leader_needs_a_quorum_of_followers_in_its_term() {
         let leads = status_row(1, RaftRole::Leader, 2, Some(1));
         let follows = status_row(2, RaftRole::Follower, 2, Some(1));
-        let no_leader = CliExitCode::Unhealthy
-            .with_message("there is no leader that a majority of the 3 brokers follows");
-        let none = |rows: &[BrokerStatusRow]| find_quorum_leader(rows) == Err(no_leader.clone());
+        let failure = |rows: &[BrokerStatusRow]| match find_quorum_leader(rows) {
+            Err(CliError::Message { exit, text, .. }) => (exit, text),
+            other => panic!("{other:?}"),
+        };
+        let no_leader = "there is no leader that a majority of the 3 brokers follows";
+        let none = |rows: &[BrokerStatusRow]| failure(rows) == (CliExitCode::Unhealthy, no_leader.to_owned());
         assert_eq!(find_quorum_leader(&[leads.clone(), follows.clone(), unreachable_row(3)]).unwrap(), 1);
 
         let learner = BrokerStatusRow { voter: false, ..unreachable_row(4) };
@@ -208,8 +211,8 @@ mod tests {
 
         let later = status_row(2, RaftRole::Follower, 3, Some(1));
         assert!(none(&[leads, later, unreachable_row(3)]), "a leader of another term");
-        let unreachable = find_quorum_leader(&[unreachable_row(1), unreachable_row(2), unreachable_row(3)]);
-        assert_eq!(unreachable, Err(CliExitCode::Unreachable.with_message("none of 3 brokers responds")));
+        let unreachable = failure(&[unreachable_row(1), unreachable_row(2), unreachable_row(3)]);
+        assert_eq!(unreachable, (CliExitCode::Unreachable, "none of 3 brokers responds".to_owned()));
     }
 
     #[test]

@@ -16,12 +16,8 @@ use tokio::{
 
 use super::command_error::CommandError;
 
-/// Maximum number of acknowledgement lines that are committed together.
+/// Maximum number of acknowledgement lines that are read together.
 const LINES_MAX: usize = 1000;
-/// Maximum total size in bytes of the acknowledgement lines in one transaction. `TXN_RECORDS_MAX` limits the number of
-/// their results.
-const TXN_BYTES_MAX: usize = 256 << 10;
-const TXN_RECORDS_MAX: usize = 10_000;
 
 /// An acknowledgement: one line of the command's output.
 #[derive(Debug, Deserialize)]
@@ -42,31 +38,14 @@ fn deserialize_null_as_some<'de, D: Deserializer<'de>>(
     Box::deserialize(deserializer).map(Some)
 }
 
-/// The range of records that one acknowledgement covers, and their results.
+/// The last record that an acknowledgement covers, and its results.
 #[derive(Debug)]
 pub(super) struct AckedRange {
-    /// Offset of the first acknowledged record.
-    pub(super) first: Offset,
     /// Offset of the last acknowledged record.
     pub(super) last: Offset,
     pub(super) output_records: Vec<Record>,
     /// The new state, if the command set one.
     pub(super) new_state: Option<Bytes>,
-    /// Length of the acknowledgement line in bytes.
-    ack_line_bytes: usize,
-}
-
-/// Returns how many of the leading acknowledgements fit into one transaction. Returns at least 1, so an oversized
-/// acknowledgement gets its own transaction.
-pub(super) fn count_acks_fitting_txn(all: &[AckedRange]) -> usize {
-    let mut bytes = 0;
-    let mut records = 0;
-    let mut fits = |done: &&AckedRange| {
-        bytes += done.ack_line_bytes;
-        records += done.output_records.len();
-        bytes <= TXN_BYTES_MAX && records <= TXN_RECORDS_MAX
-    };
-    all.iter().take_while(|done| fits(done)).count().max(1)
 }
 
 /// Tracks the records that were sent to the command and are not acknowledged yet.
@@ -90,7 +69,7 @@ impl AckTracker {
             return Err(CommandError::StateNotEnabled);
         }
 
-        let (Ok(at), Some(first)) = (self.unacked.binary_search(&ack), self.unacked.front().copied()) else {
+        let Ok(at) = self.unacked.binary_search(&ack) else {
             return Err(match self.last_acked.filter(|last| ack <= *last) {
                 Some(last) => CommandError::DuplicateAck { offset: ack, last },
                 None => CommandError::UnknownOffset(ack),
@@ -101,13 +80,7 @@ impl AckTracker {
         self.last_acked = Some(ack);
         let results = results.into_iter().map(|given| given.record).collect();
         let state = state.map(|state| Bytes::from(state.get().to_owned()));
-        Ok(AckedRange {
-            first,
-            last: ack,
-            output_records: results,
-            new_state: state,
-            ack_line_bytes: line.len(),
-        })
+        Ok(AckedRange { last: ack, output_records: results, new_state: state })
     }
 }
 
@@ -170,8 +143,10 @@ mod tests {
     #[test]
     fn ack_covers_all_records_up_to_its_offset() {
         let line = br#"{"ack":7,"results":["a",{"key":"k","value":"b"}]}"#;
-        let done = tracker_with_unacked([5, 7, 9]).acknowledge(line).unwrap();
-        assert_eq!((done.first, done.last, done.output_records.len()), (Offset(5), Offset(7), 2));
+        let mut tracker = tracker_with_unacked([5, 7, 9]);
+        let done = tracker.acknowledge(line).unwrap();
+        assert_eq!(tracker.unacked, [Offset(9)]);
+        assert_eq!((done.last, done.output_records.len()), (Offset(7), 2));
         assert_eq!(done.output_records[1].key.as_deref(), Some(&b"k"[..]));
         assert_eq!(done.new_state, None);
         assert!(matches!(

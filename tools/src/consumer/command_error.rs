@@ -1,10 +1,13 @@
 //! The ways in which a consumer command can fail.
 
-use std::time::Duration;
+use std::{fmt, time::Duration};
 
 use rustix::process::Signal;
-use sequor_cli_common::terminal::{sanitize::sanitize, shell_quoting};
-use sequor_client::{ConsumerError, protocol::Offset};
+use sequor_cli_common::{
+    exit_codes::cause_messages,
+    terminal::{sanitize::sanitize, shell_quoting},
+};
+use sequor_client::{ConsumerError, processor::FailureCause, protocol::Offset};
 use thiserror::Error;
 
 use crate::supervisor::signal_from_exit_code;
@@ -65,6 +68,24 @@ pub(super) enum CommandError {
     },
 }
 
+/// A failure of the command. Its message has all causes, followed by the last line of the command's stderr.
+#[derive(Debug)]
+pub(super) struct CommandFailure {
+    pub(super) error: CommandError,
+    /// The last line of the command's stderr, if it was captured.
+    pub(super) last_stderr_line: Option<String>,
+}
+
+impl fmt::Display for CommandFailure {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(formatter, "{}", self.error)?;
+        let causes = cause_messages(&self.error);
+        causes.iter().chain(&self.last_stderr_line).try_for_each(|cause| write!(formatter, ": {cause}"))
+    }
+}
+
+impl std::error::Error for CommandFailure {}
+
 /// Signals that are sent to a process externally: by a user, a service manager or the OOM killer.
 const EXTERNAL_SIGNALS: [Signal; 4] = [Signal::HUP, Signal::INT, Signal::KILL, Signal::TERM];
 
@@ -89,14 +110,14 @@ fn describe_exit(code: u8) -> String {
 
 impl CommandError {
     /// Returns whether the command was killed externally, in which case no record is at fault.
-    pub(super) fn is_external_kill(&self) -> bool {
+    fn is_external_kill(&self) -> bool {
         let Self::Exited(code) = self else { return false };
         terminating_signal(*code)
             .is_some_and(|number| EXTERNAL_SIGNALS.iter().any(|signal| signal.as_raw() == number))
     }
 
     /// Returns whether another attempt would fail in the same way, regardless of the record.
-    pub(super) fn is_permanent(&self) -> bool {
+    fn is_permanent(&self) -> bool {
         matches!(
             self,
             Self::Exited(126 | 127)
@@ -104,6 +125,17 @@ impl CommandError {
                 | Self::DuplicateAck { .. }
                 | Self::StateNotEnabled
         )
+    }
+
+    /// Classifies this failure for the handler loop.
+    pub(super) fn failure_cause(&self) -> FailureCause {
+        if self.is_permanent() {
+            FailureCause::Permanent
+        } else if self.is_external_kill() {
+            FailureCause::External
+        } else {
+            FailureCause::Record
+        }
     }
 
     /// Returns whether the record being processed may have caused this failure.

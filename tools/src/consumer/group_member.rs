@@ -1,16 +1,16 @@
-//! The life cycle of a consumer group member. The member rejoins the group whenever another member may have taken over.
+//! A member of a consumer group: runs the library's handler loop, with a supervised command in each term.
 
 use std::{
-    ffi::OsString,
-    num::NonZeroU32,
-    sync::{Arc, atomic::Ordering},
+    future::pending,
+    mem,
+    sync::{Mutex, PoisonError},
     time::Duration,
 };
 
 use sequor_cli_common::{
-    exit_codes::{CliError, CliExitCode},
+    exit_codes::{CliError, CliExitCode, HasExitCode as _},
     global_flags::GlobalArgs,
-    signals::ShutdownSignalListener,
+    signals::{ShutdownSignal, ShutdownSignalListener},
     terminal::{
         cluster_wait_notice::print_wait_notice,
         humanize::{format_count_with_noun, format_ungrouped_count},
@@ -18,18 +18,21 @@ use sequor_cli_common::{
         shell_quoting,
     },
 };
-use sequor_client::{Client, ConsumerBuilder, ConsumerError, LockError, protocol::RecordFilter};
-use tokio::time::sleep;
-
-use super::{
-    options::{ConsumeOptions, consumer_failure},
-    partitioned_member::process_partitions,
-    processing_loop::process_records,
+use sequor_client::{
+    Client, ConsumerError, HandlerLoop, HandlerLoopError, LockError,
+    processor::ActiveTerm,
+    protocol::{Offset, RecordFilter},
 };
-use crate::records::topic::find_topic;
+use tokio::{sync::watch, task::yield_now, time::sleep};
 
-/// Delay before a member rejoins its group.
-const REJOIN_DELAY: Duration = Duration::from_secs(1);
+use super::{command_processor::CommandProcessor, member_exit::MemberExit, options::ConsumeOptions};
+use crate::{
+    records::topic::find_topic,
+    supervisor::{FORWARD_SIGNALS, LockLostError, Supervisor},
+};
+
+/// How often a member with `--until-end` checks whether the cluster is reachable.
+const HEALTH_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A member of a consumer group.
 #[derive(Debug)]
@@ -38,47 +41,47 @@ pub(super) struct GroupMember<'a> {
     pub(super) group: &'a str,
     /// The topic that the group reads, or `None` for the log.
     pub(super) topic: Option<&'a str>,
-    pub(super) builder: ConsumerBuilder,
-    /// Number of partitions, if the group is partitioned.
-    pub(super) partition_count: Option<NonZeroU32>,
+    pub(super) options: ConsumeOptions,
+    pub(super) global: &'a GlobalArgs,
+    pub(super) exit: MemberExit,
 }
 
 impl GroupMember<'_> {
     /// Processes records until the group reaches its end, the command fails, or a signal arrives.
     pub(super) async fn run(
         &self,
-        options: ConsumeOptions,
-        command: (&[OsString], &GlobalArgs),
+        mut handler_loop: HandlerLoop<'_>,
         interruptions: &mut ShutdownSignalListener,
     ) -> Result<(), CliError> {
-        if options.stops_at_end {
-            // Joining the group retries for as long as the cluster is unreachable. With `--until-end` that must be an
-            // error instead, so contact the cluster first.
-            // A missing topic is an error too: a mistyped name would otherwise succeed without processing anything.
-            let contact = async {
-                let name = self.topic.map(|name| name.strip_suffix("#*").unwrap_or(name));
-                match name.filter(|name| !name.ends_with('*')) {
-                    Some(name) => find_topic(self.client, name).await.map(drop),
-                    None => Ok(self.client.end().await.map(drop)?),
-                }
-            };
-            interruptions.run_until_signal(contact).await?;
+        // Each term takes a listener that was created before it, so that it also gets a signal from its start.
+        let next_listener = Mutex::new(ShutdownSignalListener::listen()?);
+        if self.options.stops_at_end {
+            handler_loop = handler_loop.until_offset(interruptions.run_until_signal(self.find_end()).await?);
         }
 
-        let mut options = Arc::new(options);
-        while let Err(failure) = self.join_and_process(&mut options, command, interruptions).await {
-            if !options.should_rejoin(&failure) {
-                return Err(failure);
-            }
-            let group = sanitize(self.group);
-            if !interruptions.run_until_signal(self.group_exists(&options)).await? {
-                // Fail instead of rejoining, which would recreate the deleted group.
-                return Err(failure.context(format!("group {group} was deleted")));
-            }
-            print_wait_notice(&format!("rejoining group {group}: {failure}"));
-        }
+        let active_terms = watch::Sender::new(());
+        let mut signal = None;
+        let run_term = async |term| {
+            let active = active_terms.subscribe();
+            let ended = self.run_term(term, &next_listener).await;
+            drop(active);
+            // The loop has to see a resulting shutdown before it decides whether to join again.
+            yield_now().await;
+            ended
+        };
+        let ended = handler_loop
+            .warn_with(print_wait_notice)
+            // The supervisor decides how long a command may take to exit.
+            .shutdown_timeout(Duration::MAX)
+            .until(async { signal = self.wait_for_shutdown(interruptions, &active_terms).await })
+            .run_terms(run_term);
+        let ended = Box::pin(ended).await;
 
-        match options.dead_letter_count.load(Ordering::Relaxed) {
+        if let Some(signal) = signal {
+            self.exit.set_if_unset(signal.into());
+        }
+        self.exit.result()?;
+        match ended.map_err(|error| self.to_cli_error(error))?.dead_letters {
             0 => Ok(()),
             dead_letters => Err(CliExitCode::Error.with_message(format!(
                 "not all records were processed: this run dead-lettered {}. See `sequor consumer dead-letters {}`",
@@ -88,55 +91,102 @@ impl GroupMember<'_> {
         }
     }
 
-    /// Joins the group and processes records until the membership ends.
-    async fn join_and_process(
+    /// Returns the current end offset. A missing topic is an error: a mistyped name would otherwise succeed without
+    /// processing anything.
+    async fn find_end(&self) -> Result<Offset, CliError> {
+        let name = self.topic.map(|name| name.strip_suffix("#*").unwrap_or(name));
+        if let Some(name) = name.filter(|name| !name.ends_with('*')) {
+            find_topic(self.client, name).await?;
+        }
+        Ok(self.client.bounds(self.topic).await?.end)
+    }
+
+    /// Waits until the member has a reason to exit. Returns the signal, if that is the reason.
+    ///
+    /// Commands get a signal from their supervisors. Those of partitions also get EOF, so that they hand over. The
+    /// command of a whole group keeps its input, and decides.
+    async fn wait_for_shutdown(
         &self,
-        options: &mut Arc<ConsumeOptions>,
-        command: (&[OsString], &GlobalArgs),
         interruptions: &mut ShutdownSignalListener,
-    ) -> Result<(), CliError> {
-        let builder = self.builder.clone();
-        let to_failure = |error| join_error_to_cli_error(self.group, self.topic, error);
-        match self.partition_count {
-            Some(partitions) => {
-                let shared = async { builder.join_partitioned(partitions).await.map_err(to_failure) };
-                let partitions =
-                    interruptions.run_until_signal(options.join_wait.with_timeout(shared)).await?;
-                self.init_stop_offset(options).await?;
-                process_partitions(self.client, partitions, options, command, interruptions).await
+        active_terms: &watch::Sender<()>,
+    ) -> Option<ShutdownSignal> {
+        let signal = async {
+            let signal = interruptions.next().await;
+            if !self.options.is_partitioned {
+                active_terms.closed().await;
             }
-            None => {
-                let consumer = interruptions
-                    .run_until_signal(
-                        options.join_wait.with_timeout(async { builder.join().await.map_err(to_failure) }),
-                    )
-                    .await?;
-                self.init_stop_offset(options).await?;
-                process_records(self.client, consumer, options, command, interruptions).await
-            }
+            signal
+        };
+        tokio::select! {
+            biased;
+            () = self.exit.wait() => {}
+            signal = signal => return Some(signal),
+            failure = self.wait_until_unreachable() => self.exit.set_if_unset(failure),
         }
+        None
     }
 
-    /// Returns whether the group still exists. Retries until the cluster responds.
-    async fn group_exists(&self, options: &ConsumeOptions) -> Result<bool, CliError> {
+    /// With `--until-end`, waits until a request times out. The handler loop would wait for any outage to end.
+    async fn wait_until_unreachable(&self) -> CliError {
+        if !self.options.stops_at_end {
+            return pending().await;
+        }
         loop {
-            sleep(REJOIN_DELAY).await;
-            match self.client.groups().partitions(self.group).await.map_err(CliError::from) {
-                Err(failure) if options.should_rejoin(&failure) => {}
-                partitions => return Ok(!partitions?.is_empty()),
+            sleep(HEALTH_CHECK_INTERVAL).await;
+            let is_healthy = self.client.health().borrow().is_healthy();
+            if !is_healthy
+                && let Err(error) = self.client.bounds(self.topic).await
+                && error.is_outage()
+            {
+                return error.into();
             }
         }
     }
 
-    /// With `--until-end`, records the log's current end offset as the offset at which to stop. Only the first join
-    /// does this.
-    async fn init_stop_offset(&self, options: &mut Arc<ConsumeOptions>) -> Result<(), CliError> {
-        if let Some(options) =
-            Arc::get_mut(options).filter(|options| options.stops_at_end && options.stop_offset.is_none())
-        {
-            options.stop_offset = Some(self.client.bounds(self.topic).await?.end);
+    /// Runs the command for one term of the group or of a partition.
+    async fn run_term(
+        &self,
+        term: ActiveTerm,
+        next_listener: &Mutex<ShutdownSignalListener>,
+    ) -> Result<(), HandlerLoopError> {
+        tracing::info!(group = term.consumer().group().name, "processing");
+        let supervisor = Supervisor::new(term.consumer().lock().validity(), FORWARD_SIGNALS, self.global);
+        let mut processor =
+            CommandProcessor { options: &self.options, supervisor: &supervisor, exit: &self.exit };
+        let supervised = async {
+            let replacement = ShutdownSignalListener::listen()?;
+            let mut interruptions =
+                mem::replace(&mut *next_listener.lock().unwrap_or_else(PoisonError::into_inner), replacement);
+            supervisor.supervise(&mut interruptions, async { Ok(term.run(&mut processor).await) }).await
+        };
+
+        match supervised.await {
+            // The processor has set the member's exit.
+            Ok(Err(HandlerLoopError::Handler { .. } | HandlerLoopError::TooManyDeadLetters { .. })) => {}
+            Ok(Err(HandlerLoopError::Consumer(error)))
+                if self.options.stops_at_end && error.exit_code() == CliExitCode::Unreachable =>
+            {
+                self.exit.set_if_unset(error.into());
+            }
+            Ok(ended) => return ended,
+            Err(failure) if failure.is::<LockLostError>() => {
+                return Err(ConsumerError::Lock(LockError::Lost).into());
+            }
+            Err(failure) => self.exit.set_if_unset(failure),
         }
         Ok(())
+    }
+
+    fn to_cli_error(&self, error: HandlerLoopError) -> CliError {
+        match error {
+            HandlerLoopError::Consumer(error) => consumer_error_to_cli_error(self.group, self.topic, error),
+            HandlerLoopError::UnusedState(group) => CliExitCode::Precondition.with_message(format!(
+                "no record was processed: group {} stores state, but --state was not given, so the command would not \
+                 receive that state. Pass --state, as in earlier runs",
+                sanitize(&group)
+            )),
+            error => CliExitCode::Error.with_message("the group cannot continue").caused_by(&error),
+        }
     }
 }
 
@@ -153,8 +203,8 @@ fn describe_filter(filter: &RecordFilter) -> String {
     }
 }
 
-/// Converts an error from joining the group into a message for the user.
-fn join_error_to_cli_error(group: &str, topic: Option<&str>, error: ConsumerError) -> CliError {
+/// Converts the error that has ended a member into a message for the user.
+fn consumer_error_to_cli_error(group: &str, topic: Option<&str>, error: ConsumerError) -> CliError {
     let display_name = sanitize(group);
     let reason = match error {
         ConsumerError::FilterMismatch(filter)
@@ -211,7 +261,16 @@ fn join_error_to_cli_error(group: &str, topic: Option<&str>, error: ConsumerErro
                  them first"
             )
         }
-        error => return consumer_failure(error),
+        ConsumerError::Deleted => {
+            return CliError::from(error).context(format!("group {display_name} was deleted"));
+        }
+        ConsumerError::Lock(LockError::TimedOut) => return LockError::TimedOut.into(),
+        ConsumerError::Trimmed { .. } => {
+            let word = shell_quoting::quote_path(group.as_ref());
+            return CliExitCode::Error
+                .with_message(format!("{error}. `sequor consumer seek {word} --skip-trimmed` skips them"));
+        }
+        error => return error.into(),
     };
     CliExitCode::Precondition.with_message(format!("cannot join the group: {reason}"))
 }

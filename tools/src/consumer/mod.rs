@@ -8,14 +8,14 @@
 mod ack_parser;
 mod command_error;
 mod command_process;
+mod command_processor;
 mod dead_letters;
 mod group_member;
 mod lag;
+mod member_exit;
 mod options;
-mod partitioned_member;
-mod processing_loop;
 
-use std::{ffi::OsString, num::NonZeroU32, sync::atomic::AtomicU64, time::Duration};
+use std::{ffi::OsString, num::NonZeroU32, time::Duration};
 
 use sequor_cli_common::{
     connection,
@@ -31,7 +31,8 @@ use sequor_cli_common::{
     },
 };
 use sequor_client::{
-    CallError, Client, ConsumerError, ConsumerGroupState, GroupLag, KvError, LockError, UnprocessedRecords,
+    CallError, Client, ConsumerError, ConsumerGroupState, GroupLag, HandlerLoop, KvError, LockError,
+    UnprocessedRecords,
     protocol::{Offset, RecordFilter, Rejection, partition},
 };
 use serde::de::IgnoredAny;
@@ -41,6 +42,7 @@ use self::{
     dead_letters::DeadLettersArgs,
     group_member::GroupMember,
     lag::{find_group, no_such_group},
+    member_exit::MemberExit,
     options::{ConsumeOptions, DeliveryMode, PrefetchLimit},
 };
 use crate::{
@@ -231,7 +233,7 @@ struct RunArgs {
     /// Continue with a warning, instead of exiting, whenever records are trimmed before the group has processed them.
     #[arg(long)]
     skip_trimmed: bool,
-    /// Exit after processing the records that were in the log when this member joined.
+    /// Exit after processing the records that were in the log when this member started.
     #[arg(long)]
     until_end: bool,
     /// Delivery guarantee: when a record counts as processed.
@@ -340,9 +342,7 @@ async fn run_group_member(
         print_wait_notice(&format!("producer {name} does not exist yet: see `sequor producer list`"));
     }
 
-    let RunArgs {
-        mode, until_end, ttl, state, timeout, max_consecutive_dead_letters: max_consecutive, ..
-    } = args;
+    let RunArgs { mode, until_end, ttl, state, timeout, .. } = args;
     let builder = client.consumer(&args.group).ttl(ttl).value(connection::default_process_name());
     let builder = args.producer.into_iter().fold(builder, sequor_client::ConsumerBuilder::producer);
     let builder = args.topic.iter().fold(builder, sequor_client::ConsumerBuilder::topic);
@@ -353,31 +353,34 @@ async fn run_group_member(
     let max_unacked_records =
         args.prefetch.unwrap_or(if args.partitions.is_some() { 100 } else { 10_000 }) as usize;
     let prefetch = PrefetchLimit { max_unacked_records, is_set_by_user: args.prefetch.is_some() };
-    let dead_letter = args.max_attempts.map(|failures| sequor_supervisor::restart_policy::DeadLetterPolicy {
-        max_attempts: failures,
-        max_consecutive,
-    });
-    let end = None;
-    let dead_letter_count = AtomicU64::default();
     let options = ConsumeOptions {
         allows_orphan_processes: args.leave_running,
-        join_wait: args.wait,
         mode,
         cluster_id: client.config().cluster.to_string(),
         stops_at_end: until_end,
-        stop_offset: end,
-        session_ttl: ttl,
+        is_partitioned: args.partitions.is_some(),
         prefetch,
         initial_state: state,
-        dead_letter_policy: dead_letter,
+        max_attempts: args.max_attempts,
         ack_timeout: timeout,
-        dead_letter_count,
+        command: args.command,
     };
 
-    let partition_count = args.partitions.and_then(NonZeroU32::new);
-    let member =
-        GroupMember { client, group: &args.group, topic: args.topic.as_deref(), builder, partition_count };
-    member.run(options, (&args.command, global), signals).await
+    let handler_loop = builder.handler_loop().max_consecutive_dead_letters(args.max_consecutive_dead_letters);
+    let handler_loop = args.max_attempts.into_iter().fold(handler_loop, HandlerLoop::max_attempts);
+    let handler_loop = args.wait.timeout().into_iter().fold(handler_loop, HandlerLoop::join_timeout);
+    let partitions = args.partitions.and_then(NonZeroU32::new);
+    let handler_loop = partitions.into_iter().fold(handler_loop, HandlerLoop::partitions);
+
+    let member = GroupMember {
+        client,
+        group: &args.group,
+        topic: args.topic.as_deref(),
+        options,
+        global,
+        exit: MemberExit::default(),
+    };
+    member.run(handler_loop, signals).await
 }
 
 async fn seek(client: &Client, group: String, offset: Offset, yes: bool) -> Result<(), CliError> {

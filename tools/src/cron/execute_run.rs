@@ -7,7 +7,7 @@ use sequor_cli_common::{
     exit_codes::{CliError, CliExitCode},
     terminal::{buffered_stdout, humanize::format_timestamp, sanitize::sanitize},
 };
-use sequor_jobs::{ScheduleClient, ScheduledRun, TaskAttempt};
+use sequor_jobs::{ScheduleClient, ScheduledRun, TaskAttempt, TaskError};
 use tokio::{sync::Notify, time::sleep};
 
 use crate::{
@@ -135,8 +135,11 @@ impl ClaimedRun {
             }
             Ok(TaskEnd::Stopped) => log(&format!("{task_name} was stopped before its next attempt")),
             Err(error) => {
+                let names_task = matches!(
+                    error,
+                    TaskError::ResultUnavailable(_) | TaskError::Superseded(_) | TaskError::Unrecorded { .. }
+                );
                 let message = CliError::from(error).to_string();
-                let names_task = message.starts_with(&task_name);
                 log(&if names_task { message } else { format!("{task_name}: {message}") });
                 sleep(RETRY_DELAY).await;
                 return false;

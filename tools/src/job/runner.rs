@@ -22,7 +22,8 @@ use sequor_cli_common::{
 };
 use sequor_client::{Client, LockError, protocol::Revision};
 use sequor_jobs::{
-    CHUNKED_VALUE_BYTES_MAX, JobRunHandle, JobStepRunner, TaskState, TaskSummary, UnknownOutcome, purge_runs,
+    CHUNKED_VALUE_BYTES_MAX, JobRunHandle, JobStepRunner, TaskError, TaskState, TaskSummary, UnknownOutcome,
+    purge_runs,
 };
 use tokio::time::timeout;
 
@@ -177,7 +178,11 @@ fn log(text: &str) {
 fn is_lock_lost(failure: &CliError, supervisor: &Supervisor) -> bool {
     match failure {
         CliError::Message { exit: CliExitCode::Unreachable, .. } => supervisor.stop_reason().is_some(),
-        failure => *failure == supervisor::lock_lost_error() || *failure == LockError::Lost.into(),
+        failure => {
+            failure.is::<supervisor::LockLostError>()
+                || matches!(failure.downcast_ref::<LockError>(), Some(LockError::Lost))
+                || matches!(failure.downcast_ref::<TaskError>(), Some(TaskError::Lock(LockError::Lost)))
+        }
     }
 }
 

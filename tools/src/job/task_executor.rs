@@ -28,8 +28,8 @@ use tokio::{process::ChildStdout, sync::Notify, time::sleep};
 
 use super::output_tail::OutputTail;
 use crate::supervisor::{
-    CommandArgs, CommandExit, CommandSlot, OutputForwarder, OutputPipes, SupervisedCommand, Supervisor,
-    last_non_blank_line, lock_lost_error, may_be_executable, open_pseudo_terminal, signal_from_exit_code,
+    CommandArgs, CommandExit, CommandSlot, LockLostError, OutputForwarder, OutputPipes, SupervisedCommand,
+    Supervisor, last_non_blank_line, may_be_executable, open_pseudo_terminal, signal_from_exit_code,
 };
 
 /// Maximum number of output bytes that `sequor once` stores for later calls.
@@ -209,7 +209,7 @@ impl TaskExecutor<'_> {
                 format_elapsed(self.supervision_args.timeout.unwrap_or_default())
             )),
             Ok(CommandExit::Cancelled) => stopped("a user cancelled it".to_owned()),
-            Err(error) if *error == lock_lost_error() => {
+            Err(error) if error.is::<LockLostError>() => {
                 stopped("its lock was not renewed in time".to_owned())
             }
             Err(_) => stopped("its worker was stopped".to_owned()),

@@ -493,10 +493,15 @@ async fn run_txn_script(
             let condition = condition_texts.get(failed_compare.compare as usize).cloned().unwrap_or_default();
             let fallback = match compares.get(failed_compare.compare as usize) {
                 Some(Compare::End(..)) => format!("the end offset of the log is {}", done.end),
-                Some(Compare::TopicEnd(topic, ..)) => match kv.client().bounds(Some(topic)).await {
-                    Ok(bounds) => format!("the end offset of the topic is now {}", bounds.end),
-                    Err(_) => "the topic has another end offset".to_owned(),
-                },
+                Some(Compare::TopicEnd(topic, ..) | Compare::TopicUnchanged { topic, .. }) => {
+                    match kv.client().bounds(Some(topic)).await {
+                        Ok(sequor_client::LogBounds { end, topic_id: Some(id), .. }) => {
+                            format!("the end offset of the topic is now {end}, and its id is {id}")
+                        }
+                        Ok(_) => "the topic does not exist".to_owned(),
+                        Err(_) => "the topic has another end offset or id".to_owned(),
+                    }
+                }
                 _ if done.duplicate => {
                     "the response was lost, and the brokers no longer have the compared value".to_owned()
                 }

@@ -6,11 +6,11 @@ use std::str;
 
 use sequor_client::{
     Compare, CompareOp, KeyRange, Op, RangeQuery, Record, Transaction,
-    protocol::{LeaseId, Offset, Revision},
+    protocol::{LeaseId, Offset, Revision, TopicId},
 };
 use serde::Deserialize;
 
-use crate::records::topic::parse_stored_topic_name;
+use crate::records::topic::{TOPIC_ID_REQUIRED, parse_stored_topic_name};
 
 pub(super) const HELP: &str = "\
 If all conditions below `when` hold, the brokers run the operations below `then`. Otherwise they run those below \
@@ -25,6 +25,8 @@ If all conditions below `when` hold, the brokers run the operations below `then`
     lease KEY = N                  the lease of the key; 0: none
     end = OFFSET                   the end of the log
     end = OFFSET --topic NAME      the end of a topic; 0: it does not exist
+    end = OFFSET --topic NAME --topic-id ID
+                                   also its id, which = requires for an offset above 0
   then
     put KEY VALUE
     put KEY VALUE --lease N        delete the key when the lease ends
@@ -187,6 +189,12 @@ fn add_to_section(
     };
 
     let malformed = || format!("expected: {syntax}");
+    let (words, topic_id) = match words {
+        [rest @ .., flag, id] if flag == "--topic-id" && name == "end" => {
+            (rest, Some(TopicId(id.parse().map_err(|_not_a_number| malformed())?)))
+        }
+        _ => (words, None),
+    };
     let (words, topic) = match words {
         [rest @ .., flag, topic] if flag == "--topic" && ["end", "append"].contains(&name) => {
             (rest, Some(parse_stored_topic_name(topic)?))
@@ -196,6 +204,15 @@ fn add_to_section(
 
     if section == TxnSection::When {
         return Ok(transaction.when(match (parse_condition(words).ok_or_else(malformed)?, topic) {
+            (Compare::End(CompareOp::Equal, Offset(1..)), Some(_)) if topic_id.is_none() => {
+                return Err(TOPIC_ID_REQUIRED.to_owned());
+            }
+            (Compare::End(CompareOp::Equal, end), Some(topic)) => {
+                Compare::TopicUnchanged { topic, id: topic_id, end }
+            }
+            _ if topic_id.is_some() => {
+                return Err("expected: end = OFFSET --topic NAME --topic-id ID".to_owned());
+            }
             (Compare::End(is, offset), Some(topic)) => Compare::TopicEnd(topic, is, offset),
             (compare, _) => compare,
         }));

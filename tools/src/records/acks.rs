@@ -21,7 +21,6 @@ use sequor_cli_common::{
 };
 use sequor_client::{
     AckFuture, AppendAck, AppendError, Client, LostRecordRange,
-    core::NotAppliedError,
     protocol::{Epoch, ProducerId, Rejection, Sequence},
 };
 use serde::Serialize;
@@ -454,18 +453,12 @@ fn incomplete_missing_run_message(
 
 /// Returns whether another run has opened the producer and fenced this one.
 fn is_fenced(error: &AppendError) -> bool {
-    matches!(
-        error,
-        AppendError::Fenced { .. } | AppendError::Failed(NotAppliedError::Rejected(Rejection::Fenced { .. }))
-    )
+    matches!(error, AppendError::Fenced(Rejection::Fenced { .. }))
 }
 
 /// Returns whether another client has aborted sequence numbers of the producer, or retired it.
 fn is_aborted_or_retired(error: &AppendError) -> bool {
-    matches!(
-        error,
-        AppendError::Failed(NotAppliedError::Rejected(Rejection::Aborted { .. } | Rejection::Retired))
-    )
+    matches!(error, AppendError::Rejected(Rejection::Aborted { .. } | Rejection::Retired))
 }
 
 /// Describes the progress of a run that was fenced, and how to avoid the conflict.

@@ -85,7 +85,7 @@ impl<'a> ProducerRecordReader<'a> {
             }
 
             let batch =
-                connection::with_timeout(self.request_timeout, tail.next_batch_before(self.end_offset))
+                connection::with_timeout(self.request_timeout, tail.next_raw_batch_before(self.end_offset))
                     .await?;
             if self.topic.is_none() && batch.as_ref().is_err_and(TailError::is_trimmed) {
                 // The input has no topic, so the removals of named topics do not matter.

@@ -426,7 +426,7 @@ async fn print(
     let mut last_sequence = None;
     while count < max_records {
         let next = async {
-            let mut next = pin!(tail.next_batch_before(end));
+            let mut next = pin!(tail.next_raw_batch_before(end));
             if let Ok(batch) = timeout(FLUSH_DELAY, &mut next).await {
                 return Ok(batch);
             }
@@ -497,7 +497,7 @@ async fn has_no_gap_after_trim(
     let Some(next) = filter.single_producer_name().and(next) else { return Ok(false) };
     let end = client.bounds(filter.topic.as_deref()).await?.end;
     let mut all = client.tail_filtered(first, RecordFilter { keys: None, ..filter.clone() }).await?;
-    let following = all.next_batch_before(end).await?;
+    let following = all.next_raw_batch_before(end).await?;
     Ok(following.is_some_and(|it| {
         (it.batch.producer(), it.batch.first_sequence().plus(it.records_to_skip.into())) == next
     }))
@@ -547,8 +547,8 @@ mod tests {
         };
         let offset = |text| parse_start_position(text).unwrap().resolve_offset(&log).map(|offset| offset.0);
         assert_eq!(
-            ["start", "end", "10", "42", "50", "-1", "-40", "-1000"].map(offset),
-            [10, 50, 10, 42, 50, 49, 10, 10].map(Ok)
+            ["start", "end", "10", "42", "50", "-1", "-40", "-1000"].map(offset).map(Result::unwrap),
+            [10, 50, 10, 42, 50, 49, 10, 10]
         );
 
         for (text, requested) in [("9", 9), ("51", 51)] {

@@ -150,6 +150,11 @@ pub(crate) fn parse_stored_topic_name(text: &str) -> Result<String, String> {
     parse_topic_name(partition::stored_name(text))
 }
 
+/// The error for a conditional append that names an end offset, but not the topic's id.
+pub(crate) const TOPIC_ID_REQUIRED: &str = "\
+an expected end offset above 0 needs `--topic-id ID`, because a topic that is deleted and created again can reach the \
+same offset. `sequor topic describe NAME` prints the id";
+
 pub(crate) async fn run(args: TopicArgs, global: &GlobalArgs) -> Result<(), CliError> {
     let client = connection::connect(global).await?;
     let work = async {

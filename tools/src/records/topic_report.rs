@@ -72,6 +72,8 @@ pub(super) async fn list_topics(client: &Client, prefix: &str, format: OutputFor
 struct DescriptionJson<'a> {
     #[serde(flatten)]
     topic: TopicJson<'a>,
+    /// `None` for several partitions, each of which has its own id.
+    id: Option<u64>,
     erasure: &'static str,
     erasure_within_ms: Option<u64>,
     erasure_delayed_by: Option<&'a str>,
@@ -122,6 +124,7 @@ pub(super) async fn describe_topic(
     for partition in &topic.partitions {
         erasure = erasure.max(client.topics().erasure(&partition.name).await?);
     }
+    let id = if let [only] = &topic.partitions[..] { Some(only.id.0) } else { None };
     let (word, sentence) = erasure_status_and_message(&topic, erasure);
     let delaying = find_topic_delaying_erasure(client, erasure).await;
     let delay = delaying.as_ref().map(|kept| {
@@ -137,6 +140,7 @@ pub(super) async fn describe_topic(
         OutputFormat::Json => {
             let json = DescriptionJson {
                 topic: topic.to_json(),
+                id,
                 erasure: word,
                 erasure_within_ms: if let TopicErasure::Within(ms) = erasure { Some(ms) } else { None },
                 erasure_delayed_by: delaying.as_ref().map(|kept| kept.name.as_str()),
@@ -153,6 +157,7 @@ pub(super) async fn describe_topic(
             let lines = COLUMNS
                 .into_iter()
                 .zip(to_row(&topic))
+                .chain(id.map(|id| ("id", id.to_string())))
                 .chain(compaction)
                 .chain([("erasure", sentence)])
                 .chain(delay);

@@ -70,7 +70,7 @@ pub(crate) use self::{
     options::{CommandArgs, WaitArgs},
     output_forwarder::{OUTPUT_DRAIN_TIMEOUT, OutputForwarder, last_non_blank_line},
     pseudo_terminal::open_pseudo_terminal,
-    watchdog::{WatchdogArgs, exec_command, lock_lost_error, run_watchdog},
+    watchdog::{LockLostError, WatchdogArgs, exec_command, run_watchdog},
 };
 use crate::platform::{BootClockTimer, time_since_boot};
 
@@ -247,7 +247,7 @@ impl Supervisor {
             Some(SupervisorStopReason::Signal(signal) | SupervisorStopReason::Forced(signal)) => {
                 signals::stopped_by_signal_error(signal)
             }
-            Some(SupervisorStopReason::Lost) => lock_lost_error(),
+            Some(SupervisorStopReason::Lost) => LockLostError.into(),
             // Without a stop reason, the cause must be SIGQUIT: it is the only signal that stops a command before it
             // starts but leaves the supervisor running.
             None => signals::stopped_by_signal_error(UnixSignal::Quit),
@@ -406,7 +406,7 @@ impl CommandSlot {
     /// Waits until the command and all of its descendants have exited. Cancel safe.
     ///
     /// # Errors
-    /// Fails if the command was stopped because the lease was lost ([`lock_lost_error`]), or because the supervisor is
+    /// Fails if the command was stopped because the lease was lost ([`LockLostError`]), or because the supervisor is
     /// stopping.
     pub(crate) async fn wait(&mut self) -> Result<CommandExit, CliError> {
         let Some(ending) = &mut self.outcome_rx else { return Ok(CommandExit::Cancelled) };
@@ -417,7 +417,7 @@ impl CommandSlot {
             CommandOutcome::Code(code) => Ok(CommandExit::Code(code)),
             CommandOutcome::TimedOut => Ok(CommandExit::TimedOut),
             CommandOutcome::Cancelled => Ok(CommandExit::Cancelled),
-            CommandOutcome::Lost => Err(lock_lost_error()),
+            CommandOutcome::Lost => Err(LockLostError.into()),
             CommandOutcome::Stopped => Err(self.supervisor.stop_error()),
         }
     }

@@ -49,12 +49,17 @@ impl WaitArgs {
         self.no_wait.then_some(Duration::ZERO).or(self.wait)
     }
 
+    /// Returns the timeout for a wait that includes requests, if there is one.
+    pub(crate) fn timeout(self) -> Option<Duration> {
+        self.max_wait().map(|time| time.max(REQUEST_ALLOWANCE))
+    }
+
     /// Limits a wait that has no timeout of its own.
     pub(crate) async fn with_timeout<T>(
         self,
         wait: impl Future<Output = Result<T, CliError>>,
     ) -> Result<T, CliError> {
-        let limit = self.max_wait().map_or(Duration::MAX, |time| time.max(REQUEST_ALLOWANCE));
+        let limit = self.timeout().unwrap_or(Duration::MAX);
         timeout(limit, Box::pin(wait)).await.unwrap_or_else(|_| Err(LockError::TimedOut.into()))
     }
 }

@@ -19,7 +19,7 @@ use std::{
 
 use rustix::process::{Pid, Signal, WaitOptions, WaitStatus, getpid, getppid, kill_process, setsid, wait};
 use sequor_cli_common::{
-    exit_codes::{CliError, CliExitCode},
+    exit_codes::{CliError, CliExitCode, HasExitCode},
     signals::{ShutdownSignalListener, SignalListener},
     terminal::buffered_stdout,
 };
@@ -64,10 +64,15 @@ pub(crate) struct WatchdogArgs {
     command: Vec<OsString>,
 }
 
-/// Returns the error for a command that was stopped because its lock was lost.
-pub(crate) fn lock_lost_error() -> CliError {
-    CliExitCode::Precondition
-        .with_message("the lock was lost, and another client may hold it. The command was stopped")
+/// The error for a command that was stopped because its lock was lost.
+#[derive(Debug, thiserror::Error)]
+#[error("the lock was lost, and another client may hold it. The command was stopped")]
+pub(crate) struct LockLostError;
+
+impl HasExitCode for LockLostError {
+    fn exit_code(&self) -> CliExitCode {
+        CliExitCode::Precondition
+    }
 }
 
 pub(super) fn start_error_mapper(program: &OsStr) -> impl Fn(io::Error) -> CliError + use<> {
@@ -91,7 +96,7 @@ fn command_with_death_signal(argv: &[OsString], has_terminal: bool) -> io::Resul
 fn set_parent_death_signal(args: &WatchdogArgs, signal: Signal) -> Result<(), CliError> {
     let bound = platform::set_parent_death_signal(signal);
     if bound.is_err() || getppid() != pid_from_u32(args.parent) {
-        return Err(lock_lost_error());
+        return Err(LockLostError.into());
     }
     Ok(())
 }

@@ -17,7 +17,6 @@
 //! | `supervisor.rs` | the commands under one lease: which may start, which must stop, and when the lease is released |
 //! | `watchdog.rs` | stops one command before the lease expires, even if the holder is frozen, stuck or dead |
 //! | `watchdog_protocol.rs` | the messages between the supervisor and a watchdog |
-//! | `restart_policy.rs` | the retry and dead-letter policy for a command that fails on records |
 //! | `sim/` | deterministic simulation with faults, a checker, and injected bugs |
 //!
 //! # Invariants
@@ -32,7 +31,6 @@
 
 extern crate alloc;
 
-pub mod restart_policy;
 #[cfg(test)]
 mod sim;
 pub mod supervisor;

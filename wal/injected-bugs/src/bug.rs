@@ -194,6 +194,10 @@ define_bugs! {
     NextFeatureLevel,
     /// A broker applies a change of a topic's retention differently from its peers.
     RetentionChangeIgnored,
+    /// Consecutive failing records are dead-lettered without a limit.
+    OutageDeadLettered,
+    /// A handler loop commits several records with the state after the first of them.
+    GroupCommitKeepsFirstState,
 
     // Found by the supervisor's simulator.
 
@@ -205,8 +209,6 @@ define_bugs! {
     RejectedHolderKeepsLease,
     /// A supervisor whose slots are all in use logs no warning.
     NoWarningWhenFull,
-    /// Consecutive failing records are dead-lettered without a limit.
-    OutageDeadLettered,
     /// A watchdog reports a termination before the child processes have exited.
     DescendantsStay,
     /// No SIGKILL follows a SIGTERM while the lease is valid.

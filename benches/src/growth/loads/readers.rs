@@ -78,6 +78,6 @@ async fn append_batches(producer: &Producer, batches: u64) -> Result<(), CliErro
 
 async fn read_log_until(client: &Client, end: Offset) -> Result<(), CliError> {
     let mut tail = client.tail(Offset(0)).await?;
-    while tail.next_batch_before(end).await?.is_some() {}
+    while tail.next_raw_batch_before(end).await?.is_some() {}
     Ok(())
 }

@@ -83,7 +83,7 @@ async fn follow_tail(
     until: &watch::Receiver<Option<Offset>>,
 ) -> Result<(), TailError> {
     while until.borrow().is_none_or(|end| tail.position() < end) {
-        if let Ok(batch) = timeout(POLL_INTERVAL, tail.next_batch()).await {
+        if let Ok(batch) = timeout(POLL_INTERVAL, tail.next_raw_batch()).await {
             shared.recorder.record(&HistoryEvent::Read { reader, batch: batch_summary(&batch?) });
         }
     }

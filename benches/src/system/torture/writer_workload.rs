@@ -27,7 +27,6 @@ use rand_chacha::ChaCha8Rng;
 use sequor_cli_common::exit_codes::{CliError, CliExitCode};
 use sequor_client::{
     AckFuture, AppendAck, AppendError, Client, Config, Producer,
-    core::NotAppliedError,
     protocol::{Epoch, ProducerId, Rejection, Sequence, SequenceOutcome},
 };
 use sequor_sim::consistency_check::{HistoryEvent, OffsetRange};
@@ -535,9 +534,8 @@ fn written_event(id: u64, ack: &AppendAck) -> HistoryEvent {
 /// Returns the broker's rejection of a batch, or of a part of it, if that caused the error.
 fn rejection(error: &AppendError) -> Option<&Rejection> {
     match error {
-        AppendError::Failed(NotAppliedError::Rejected(rejected)) => Some(rejected),
         AppendError::PartlyWritten { source, .. } => rejection(source),
-        _ => None,
+        error => error.rejection(),
     }
 }
 
@@ -562,10 +560,10 @@ fn classify_error(range: BatchRange, error: &AppendError) -> (HistoryEvent, Batc
         {
             (HistoryEvent::AlreadyWritten { id }, BatchOutcome::Committed)
         }
-        AppendError::Failed(_) | AppendError::TimedOut { .. } => {
+        AppendError::Rejected(_) | AppendError::TimedOut { .. } => {
             (HistoryEvent::Rejected { id, reason }, BatchOutcome::Skipped)
         }
-        AppendError::Fenced { .. }
+        AppendError::Fenced(_)
         | AppendError::Broken
         | AppendError::Record(_)
         | AppendError::AlreadyClosed
@@ -587,7 +585,7 @@ mod tests {
     const BATCH: BatchRange = BatchRange { operation_id: 7, first_sequence: 10, record_count: 5 };
 
     fn rejected_with(rejection: Rejection) -> AppendError {
-        AppendError::Failed(NotAppliedError::Rejected(rejection))
+        AppendError::Rejected(rejection)
     }
 
     fn aborted_error(first: u64, end: u64) -> AppendError {

@@ -24,7 +24,8 @@ use super::{
 };
 
 /// The only compare of a transaction: a topic, an operator, and the offset to compare the topic's end with.
-pub(crate) type TopicEndCompare = (&'static str, CompareOp, Offset);
+/// `Equal` stands for `Compare::TopicUnchanged`, which also compares the id.
+pub(crate) type TopicEndCompare = (&'static str, CompareOp, Offset, Option<TopicId>);
 
 /// The topics and the batches after an entry of the log.
 #[derive(Debug)]
@@ -257,13 +258,15 @@ impl TopicModel {
     }
 
     fn check_topic_end_compare(&mut self, commit: &Commit) -> Result<(), String> {
-        let Some((name, operator, given)) =
+        let Some((name, operator, given, id)) =
             self.compare_by_txn.remove(&(commit.producer, commit.first_sequence))
         else {
             return Ok(());
         };
         let end = self.topic(name).map(ModelTopic::end_offset).unwrap_or_default();
-        if operator.evaluate(&end, &given) != commit.failed_compare_index.is_none() {
+        let is_replaced = end > Offset(0) && self.topic_id_by_name.get(name) != id.as_ref();
+        let holds = operator.evaluate(&end, &given) && !(operator == CompareOp::Equal && is_replaced);
+        if holds != commit.failed_compare_index.is_none() {
             return Err(format!(
                 "topic {name} ends at {end}, but `{operator:?} {given}` has the wrong result"
             ));

@@ -39,7 +39,7 @@ use record_content::{BULK_RECORDS_PREFIX, IDENTICAL_RECORDS_PREFIX};
 use sequor_broker::core::time::MonotonicTime;
 use sequor_client::core::{
     CallId, ClientCore, Config, LocalProducerId, LocalSubscriptionId, MonotonicInstant, ProducerOptions,
-    SequenceMode, TargetBroker,
+    SendWindow, SequenceMode, TargetBroker,
 };
 use sequor_protocol::{
     Acks, BrokerId, CompressionCodec, Epoch, GetEndRequest, Member, Offset, ProducerId, ResolveRequest,
@@ -422,7 +422,7 @@ impl SimClient {
             let acks = if chance_per_mille(&mut self.random, 300) { Acks::Leader } else { Acks::Quorum };
             let options = ProducerOptions {
                 acks,
-                in_flight_batches_max: IN_FLIGHT_BATCHES,
+                window: SendWindow::Fixed(IN_FLIGHT_BATCHES),
                 ..ProducerOptions::default()
             };
             let key = self.core.open_anonymous_producer(self.local_time(now), ttl, options, deadline);
@@ -440,9 +440,12 @@ impl SimClient {
         let from = chance_per_mille(&mut self.random, 400)
             .then(|| Sequence(random_in_range(&mut self.random, again)));
         let acks = if chance_per_mille(&mut self.random, 300) { Acks::Leader } else { Acks::Quorum };
-        let in_flight_batches_max =
-            if self.imports_bulk_data() { IMPORT_IN_FLIGHT_BATCHES } else { IN_FLIGHT_BATCHES };
-        let options = ProducerOptions { first_sequence: from, sequence_mode, acks, in_flight_batches_max };
+        let window = SendWindow::Fixed(if self.imports_bulk_data() {
+            IMPORT_IN_FLIGHT_BATCHES
+        } else {
+            IN_FLIGHT_BATCHES
+        });
+        let options = ProducerOptions { first_sequence: from, sequence_mode, acks, window };
         let key = self.core.open_producer(self.local_time(now), &self.name, options, deadline);
         let id = recorder.next_id();
         self.writer = WriterState::Opening { key, from, query_id: Some(id) };

@@ -172,7 +172,11 @@ impl SimClient {
         let operators = [CompareOp::Equal, CompareOp::NotEqual, CompareOp::Less, CompareOp::Greater];
         let operator = *pick(&mut self.random, &operators);
         let end = self.topic_workload.topic_info(compared).map(|info| info.end).unwrap_or_default();
-        let mut transaction = Transaction::new().when(Compare::TopicEnd(compared.into(), operator, end));
+        let topic_id = self.topic_workload.topic_info(compared).map(|info| info.id);
+        let mut transaction = Transaction::new().when(match operator {
+            CompareOp::Equal => Compare::TopicUnchanged { topic: compared.into(), id: topic_id, end },
+            _ => Compare::TopicEnd(compared.into(), operator, end),
+        });
         let name = anonymous_producer_name(producer);
         let mut attempts = Vec::new();
         let mut events = Vec::new();
@@ -202,7 +206,7 @@ impl SimClient {
             return Ok(());
         }
 
-        recorder.topic_checker.record_txn_compare((producer, first), (compared, operator, end));
+        recorder.topic_checker.record_txn_compare((producer, first), (compared, operator, end, topic_id));
         self.topic_workload.in_flight_txns.insert((key, first), attempts);
         events.iter().try_for_each(|event| recorder.record(event))
     }

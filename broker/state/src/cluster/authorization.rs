@@ -279,7 +279,9 @@ fn transaction_permissions(transaction: &Transaction) -> Vec<RequiredPermission>
     needs.extend(request.when.iter().filter_map(Compare::keys).map(RequiredPermission::for_key_read));
     needs.extend(request.when.iter().filter_map(|compare| match compare {
         Compare::Staged(owner, ..) => Some(RequiredPermission::for_transaction(owner)),
-        Compare::TopicEnd(name, ..) => Some(RequiredPermission::for_topic_lookup(name)),
+        Compare::TopicEnd(topic, ..) | Compare::TopicUnchanged { topic, .. } => {
+            Some(RequiredPermission::for_topic_lookup(topic))
+        }
         _ => None,
     }));
 

@@ -376,7 +376,10 @@ impl<'a> KvReader<'a> {
                 Compare::Created(_, is, revision) => is.evaluate(&found.create_revision, revision),
                 Compare::Modified(_, is, revision) => is.evaluate(&found.mod_revision, revision),
                 Compare::Lease(_, is, lease) => is.evaluate(&found.lease.unwrap_or_default().0, &lease.0),
-                Compare::End(..) | Compare::TopicEnd(..) | Compare::Staged(..) => {
+                Compare::End(..)
+                | Compare::TopicEnd(..)
+                | Compare::Staged(..)
+                | Compare::TopicUnchanged { .. } => {
                     unreachable!("the compare has no keys")
                 }
             };
@@ -398,7 +401,11 @@ impl<'a> KvReader<'a> {
 
         let holds = !is_empty
             || match compare {
-                Compare::Value(..) | Compare::End(..) | Compare::TopicEnd(..) | Compare::Staged(..) => false,
+                Compare::Value(..)
+                | Compare::End(..)
+                | Compare::TopicEnd(..)
+                | Compare::Staged(..)
+                | Compare::TopicUnchanged { .. } => false,
                 Compare::Version(_, is, version) => is.evaluate(&0, version),
                 Compare::Created(_, is, revision) | Compare::Modified(_, is, revision) => {
                     is.evaluate(&Revision(0), revision)

@@ -105,6 +105,11 @@ impl StateMachine {
                 inject_bug!(TopicEndNotCompared, return true);
                 is.evaluate(&self.topics.readable_offsets(name).end, expected)
             }
+            Compare::TopicUnchanged { topic, id, end } => {
+                inject_bug!(TopicEndNotCompared, return true);
+                let is_same_topic = id.and_then(|id| self.topics.name_of(id)) == Some(topic.as_str());
+                self.topics.readable_offsets(topic).end == *end && (*end == Offset(0) || is_same_topic)
+            }
             Compare::Staged(owner, is, expected) => {
                 is.evaluate(&self.staging.get_by_owner(owner).map_or(TransactionId(0), |it| it.id), expected)
             }

@@ -25,8 +25,8 @@ use std::{collections::BTreeMap, time::Duration};
 
 use futures_util::future::try_join_all;
 use sequor_client::{
-    CallError, Client, Compare, CompareOp, KeyRange, KeyValue, Kv, KvError, Lease, Listing, LockError, Op,
-    RangeQuery, Transaction, WatchQuery, Watcher,
+    CallError, Client, Compare, CompareOp, ErrorKind, KeyRange, KeyValue, Kv, KvError, Lease, Listing,
+    LockError, Op, RangeQuery, Transaction, WatchQuery, Watcher,
     protocol::{Rejection, Revision, SessionPurpose, limits::NAME_BYTES_MAX},
     stored::{DecodeError, StoredValue, is_valid_object_name},
 };
@@ -108,6 +108,22 @@ pub enum ScheduleError {
 }
 
 impl ScheduleError {
+    /// Returns what the caller should do next.
+    #[must_use]
+    pub fn kind(&self) -> ErrorKind {
+        match self {
+            Self::InvalidName | Self::NoCommand | Self::TooLong | Self::Retries(_) | Self::CronExpr(_) => {
+                ErrorKind::Invalid
+            }
+            Self::NotFound(_) | Self::Exists(_) | Self::Running { .. } | Self::Paused(_) => {
+                ErrorKind::FailedPrecondition
+            }
+            Self::Task(error) => error.kind(),
+            Self::Lock(error) => error.kind(),
+            Self::Kv(error) => error.kind(),
+        }
+    }
+
     fn with_manage_rule(self) -> Self {
         if let Self::Kv(error) = self { Self::Kv(error.with_manage_rule()) } else { self }
     }

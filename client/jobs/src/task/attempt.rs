@@ -399,6 +399,7 @@ impl TaskAttempt {
                     Some(Rejection::StorageQuotaExceeded { .. } | Rejection::ShareExceeded { .. })
                 ) =>
             {
+                let error = sequor_client::format_error_chain(&error);
                 tracing::warn!(name, %error, "the result of this work is not stored");
                 self.record_outcome(&state, &[]).await
             }

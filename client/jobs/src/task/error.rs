@@ -2,7 +2,7 @@
 
 use std::{error::Error, fmt, sync::Arc, time::Duration};
 
-use sequor_client::{CallError, KvError, LockError, WriteOutcome};
+use sequor_client::{CallError, ErrorKind, KvError, LockError, WriteOutcome};
 use thiserror::Error;
 
 use crate::{CHUNKED_VALUE_BYTES_MAX, RUN_NAME_BYTES_MAX, TASK_NAME_BYTES_MAX};
@@ -185,6 +185,25 @@ impl From<CallError> for TaskUpdateError {
 }
 
 impl TaskError {
+    /// Returns what the caller should do next.
+    #[must_use]
+    pub fn kind(&self) -> ErrorKind {
+        match self {
+            Self::InvalidName | Self::InvalidJobRun | Self::InvalidStep | Self::Nested(_) => {
+                ErrorKind::Invalid
+            }
+            Self::Conflict { .. }
+            | Self::Busy(_)
+            | Self::Paused(_)
+            | Self::Failed(_)
+            | Self::ResultUnavailable(_) => ErrorKind::FailedPrecondition,
+            Self::Unknown { .. } => ErrorKind::OutcomeUnknown,
+            Self::Superseded(_) => ErrorKind::Fenced,
+            Self::Unrecorded { source, .. } => source.kind(),
+            Self::Lock(error) => error.kind(),
+        }
+    }
+
     /// Returns whether the work of the task took effect. It is always safe to retry the call.
     #[must_use]
     pub fn outcome(&self) -> WriteOutcome {
@@ -202,6 +221,18 @@ impl TaskError {
 }
 
 impl TaskUpdateError {
+    /// Returns what the caller should do next.
+    #[must_use]
+    pub fn kind(&self) -> ErrorKind {
+        match self {
+            Self::NotFound(_) | Self::Running(_) | Self::AlreadyDone(_) | Self::Unknown(_) => {
+                ErrorKind::FailedPrecondition
+            }
+            Self::ResultTooLarge | Self::EmptyPrefix => ErrorKind::Invalid,
+            Self::Kv(error) => error.kind(),
+        }
+    }
+
     /// Returns whether the task was changed. [`delete_tasks`](crate::delete_tasks) may have deleted other
     /// tasks before it failed.
     #[must_use]

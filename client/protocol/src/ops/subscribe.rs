@@ -67,7 +67,9 @@ impl HashPartition {
     }
 
     /// Returns the partition number of a record, given `of` partitions.
-    pub(crate) fn number_for_record(key: Option<&[u8]>, offset: Offset, of: NonZeroU32) -> u32 {
+    #[must_use]
+    #[doc(hidden)]
+    pub fn number_for_record(key: Option<&[u8]>, offset: Offset, of: NonZeroU32) -> u32 {
         if of == NonZeroU32::MIN {
             return 0;
         }

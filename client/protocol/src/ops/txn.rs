@@ -8,8 +8,8 @@ use serde::{Deserialize, Serialize};
 use super::{OpenSessionRequest, Rpc};
 use crate::{
     Epoch, FenceScope, IntoBytes, InvalidRequestPart, KeyPage, KeyRange, KeyValue, LeaseId, Offset,
-    ProducerId, RangeQuery, Rejection, Revision, Sequence, StagedAction, StreamKind, Token, TransactionId,
-    TransactionOwner, check_topic_name,
+    ProducerId, RangeQuery, Rejection, Revision, Sequence, StagedAction, StreamKind, Token, TopicId,
+    TransactionId, TransactionOwner, check_topic_name,
     kv::check_key,
     limits::{STAGED_OPS_MAX, TRANSACTION_BATCHES_MAX, check_limit},
     staging::check_transaction_timeout,
@@ -193,10 +193,22 @@ pub enum Compare {
     Lease(KeyRange, CompareOp, LeaseId),
     /// Compares the end offset of the log.
     End(CompareOp, Offset),
-    /// Compares the end offset of a topic. It is 0 for a topic that does not exist.
+    /// Compares the end offset of a topic. It is 0 for a topic that does not exist. A conditional append needs
+    /// [`Compare::TopicUnchanged`], because a topic that is deleted and created again can reach the same offset.
     TopicEnd(String, CompareOp, Offset),
     /// Compares the id of an owner's staged transaction, open or failed. It is 0 if the owner has none.
     Staged(TransactionOwner, CompareOp, TransactionId),
+    /// Succeeds if a topic has no other records than those that the caller has read: it has the same end offset, and
+    /// was not deleted and created again. A trim is not a change.
+    TopicUnchanged {
+        /// The name of the topic.
+        topic: String,
+        /// The id that the topic had, if it existed. It is ignored if `end` is 0, because all empty and missing topics
+        /// have the same records.
+        id: Option<TopicId>,
+        /// The end offset that the topic had.
+        end: Offset,
+    },
 }
 
 impl Compare {
@@ -215,7 +227,7 @@ impl Compare {
             | Self::Created(keys, ..)
             | Self::Modified(keys, ..)
             | Self::Lease(keys, ..) => Some(keys),
-            Self::End(..) | Self::TopicEnd(..) | Self::Staged(..) => None,
+            Self::End(..) | Self::TopicEnd(..) | Self::Staged(..) | Self::TopicUnchanged { .. } => None,
         }
     }
 }
@@ -323,7 +335,9 @@ impl Rpc for TxnRequest {
     fn check(&self) -> Result<(), Rejection> {
         for compare in &self.when {
             match compare {
-                Compare::TopicEnd(topic, ..) => check_topic_name(topic)?,
+                Compare::TopicEnd(topic, ..) | Compare::TopicUnchanged { topic, .. } => {
+                    check_topic_name(topic)?;
+                }
                 Compare::Staged(owner, ..) => owner.check()?,
                 other => other.keys().map_or(Ok(()), KeyRange::check)?,
             }

@@ -44,7 +44,7 @@ impl CliError {
         let (exit, text, causes) = match self {
             Self::BrokenPipe => return CliExitCode::Ok.into(),
             Self::Code(code) => return code.into(),
-            Self::Message { exit, text, causes } => (exit, text, causes),
+            Self::Message { exit, text, causes, .. } => (exit, text, causes),
         };
         let mut message = format!("{program}: {text}\n");
         causes.iter().for_each(|cause| message += &format!("  because: {cause}\n"));

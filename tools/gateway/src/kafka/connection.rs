@@ -153,6 +153,7 @@ pub(super) async fn serve_connection(
         () = server.auth.wait_for_revocation(&peer) => Err(ProtocolError::TokenRevoked),
     };
     if let Err(error) = served {
+        let error = sequor_client::format_error_chain(&error);
         tracing::warn!("closed the connection of a Kafka client at {client_ip}: {error}");
     }
 }

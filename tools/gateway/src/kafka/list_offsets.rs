@@ -101,7 +101,7 @@ async fn find_timestamp(
         let read = async {
             let mut tail =
                 client.tail_from_earliest(candidate..offsets.end, RecordFilter::stored_topic(name)).await?;
-            tail.next_batch_before(offsets.end).await
+            tail.next_raw_batch_before(offsets.end).await
         };
         let read = timeout(REQUEST_TIMEOUT, read).await.map_err(|_| ResponseError::RequestTimedOut)?;
         let Some(batch) = read? else { return Ok(None) };

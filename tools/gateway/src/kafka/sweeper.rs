@@ -219,7 +219,7 @@ mod tests {
         let gateway = Client::connect(&cluster.client_config()).await.unwrap();
         let rules = ["append log", "append topic:orders", "append producer:kafka/shop/*"];
         gateway.acls().grant("shop", &rules.map(|rule| rule.parse::<AclRule>().unwrap())).await.unwrap();
-        let shop = Client::connect(&cluster.client_config().impersonating("shop".into())).await.unwrap();
+        let shop = Client::connect(&cluster.client_config().impersonating("shop")).await.unwrap();
         (cluster, gateway, shop)
     }
 

@@ -72,7 +72,7 @@ async fn tail_into_feed(
 ) -> Result<Infallible, HttpError> {
     let mut tail = source.open_tail(client, position).await?;
     loop {
-        let batch = tail.next_batch().await?;
+        let batch = tail.next_raw_batch().await?;
         let page =
             Page::new(batch.first_offset.0..batch.end_offset().0, &source.encode_json_messages(&batch)?);
         feed.send_modify(|buffer| buffer.push(page));

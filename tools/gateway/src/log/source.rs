@@ -106,7 +106,7 @@ impl Source {
         let mut messages = Vec::new();
         let mut bytes = 0;
         while bytes < PAGE_BYTES
-            && let Some(batch) = tail.next_batch_before(Offset(bounds.end)).await?
+            && let Some(batch) = tail.next_raw_batch_before(Offset(bounds.end)).await?
         {
             let encoded = self.encode_json_messages(&batch)?;
             bytes += encoded.iter().map(String::len).sum::<usize>();

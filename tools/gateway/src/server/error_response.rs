@@ -8,8 +8,7 @@ use axum::{
 };
 use sequor_cli_common::exit_codes;
 use sequor_client::{
-    AppendError, CallError, KvError, OpenProducerError, WriteOutcome,
-    core::{NotAppliedError, OpenProducerFailure},
+    AppendError, CallError, KvError, WriteOutcome,
     protocol::{LimitedResourceKind, Rejection as BrokerRejection},
 };
 
@@ -66,7 +65,7 @@ impl HttpError {
     /// Converts the error of a failed read. Nothing was changed.
     pub(crate) fn from_read_error(error: impl Into<KvError>) -> Self {
         let error = &error.into();
-        if let Some(missing) = broker_rejection(error).and_then(Self::from_permission_denied) {
+        if let Some(missing) = error.rejection().and_then(Self::from_permission_denied) {
             return missing;
         }
         tracing::warn!("cannot read: {}", format_error_chain(error));
@@ -86,12 +85,12 @@ impl HttpError {
             CallError::Unknown { last, source } => KvError::Write(AppendError::Unknown { last, source }),
             other => other.into(),
         };
-        if let Some(missing) = broker_rejection(error).and_then(Self::from_permission_denied) {
+        if let Some(missing) = error.rejection().and_then(Self::from_permission_denied) {
             return missing;
         }
 
         tracing::warn!("cannot write: {}", format_error_chain(error));
-        match broker_rejection(error) {
+        match error.rejection() {
             Some(rejected @ BrokerRejection::FencingTokenRequired { .. }) => {
                 Self::new(423, format!("nothing was stored: {rejected}"))
             }
@@ -138,18 +137,6 @@ impl IntoResponse for HttpError {
             response.extensions_mut().insert(missing);
         }
         response
-    }
-}
-
-/// Returns the brokers' rejection, if that is the cause of `error`.
-fn broker_rejection(error: &KvError) -> Option<&BrokerRejection> {
-    match error {
-        KvError::Write(AppendError::Failed(NotAppliedError::Rejected(rejected)))
-        | KvError::Read(CallError::Rejected(rejected))
-        | KvError::Session(OpenProducerError::Failed(OpenProducerFailure::Rejected(rejected))) => {
-            Some(rejected)
-        }
-        _ => None,
     }
 }
 

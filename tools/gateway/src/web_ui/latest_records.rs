@@ -83,7 +83,7 @@ impl WebUiView for RecordsView {
         let mut tail = client.tail_filtered(from, filter).await?;
         let mut batches = VecDeque::new();
         while tail.position() < end
-            && let Some(batch) = tail.next_batch_before(end).await?
+            && let Some(batch) = tail.next_raw_batch_before(end).await?
         {
             batches.push_back(batch);
             // Each batch has at least one record, so older batches cannot be shown.
@@ -97,7 +97,7 @@ impl WebUiView for RecordsView {
         self.records.drain(..self.records.len().saturating_sub(ROWS_MAX));
 
         // The result does not matter: the next refresh reads any new records.
-        Ok(async move { drop(tail.next_batch().await) }.boxed())
+        Ok(async move { drop(tail.next_raw_batch().await) }.boxed())
     }
 }
 

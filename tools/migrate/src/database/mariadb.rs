@@ -210,11 +210,11 @@ impl MariadbConnection {
 
     /// Kills another session, which rolls back its open transaction. Returns `false` if this user lacks the privilege.
     pub(crate) async fn kill_session(&mut self, holder: &LockHolder) -> Result<bool, DatabaseError> {
-        match self.run(&format!("KILL CONNECTION {}", holder.session_id)).await {
+        match self.connection.query_drop(format!("KILL CONNECTION {}", holder.session_id)).await {
             // The session has already ended.
-            Err(DatabaseError::Rejected(text)) if text.ends_with("(1094)") => Ok(true),
-            Err(DatabaseError::Rejected(text)) if text.ends_with("(1095)") => Ok(false),
-            ended => ended.map(|_| true),
+            Err(Error::Server(error)) if error.code == 1094 => Ok(true),
+            Err(Error::Server(error)) if error.code == 1095 => Ok(false),
+            ended => ended.map(|()| true).map_err(convert_error),
         }
     }
 

@@ -171,7 +171,7 @@ pub(crate) async fn run(args: BackupArgs, global: &GlobalArgs) -> Result<(), Cli
 async fn record_backup(client: &Client, metadata: &BackupMetadata) {
     let error = match timeout(RECORD_TIMEOUT, client.cluster().record_backup(metadata)).await {
         Ok(Ok(())) => return,
-        Ok(Err(error)) => error.to_string(),
+        Ok(Err(error)) => sequor_client::format_error_chain(&error),
         Err(elapsed) => elapsed.to_string(),
     };
     tracing::warn!(error, "the backup is complete, but the cluster may not have recorded its time");

@@ -42,7 +42,7 @@ pub(super) fn check_replaceable(client: &Client, path: &Path) -> Result<(), CliE
 pub(super) async fn fetch_last_backup(client: &Client) -> Option<LastBackup> {
     let error = match timeout(RECORD_TIMEOUT, client.cluster().last_backup()).await {
         Ok(Ok(last)) => return last,
-        Ok(Err(error)) => error.to_string(),
+        Ok(Err(error)) => sequor_client::format_error_chain(&error),
         Err(elapsed) => elapsed.to_string(),
     };
     tracing::warn!(error, "the backup is complete, but it is unknown whether it overlaps the previous one");

@@ -20,6 +20,7 @@ use std::{
     io::{self, IsTerminal as _},
     net::{IpAddr, Ipv4Addr, SocketAddr},
     path::{Path, PathBuf},
+    thread,
     time::Duration,
 };
 
@@ -47,7 +48,8 @@ use sequor_client::{
 };
 use sequor_wal::disk::mmap::OpenDirError;
 use serde::Serialize;
-use tokio::time::timeout;
+use tempfile::TempDir;
+use tokio::{sync::oneshot, time::timeout};
 
 use self::gateway::DevGateway;
 use self::{control_socket::ControlSocket, demo_controls::DemoController};
@@ -118,6 +120,11 @@ pub(crate) struct DevArgs {
     #[arg(long)]
     stop: bool,
 
+    /// Use a new temporary directory, and delete it at the end. Stop when stdin closes, which means that the parent
+    /// process is done or gone. `sequor_client::testing::DevCluster` relies on this flag.
+    #[arg(long, hide = true, conflicts_with_all = ["data", "detach", "stop"])]
+    temporary: bool,
+
     /// How to report readiness: text on stderr, or one line of JSON on stdout.
     #[arg(short, long, default_value = "table", overrides_with = "output")]
     output: OutputFormat,
@@ -144,7 +151,9 @@ fn cluster_error_with_hint(dir: &Path, error: ClusterError) -> CliError {
         _ => None,
     };
     match (message, to_failure(error)) {
-        (Some(text), CliError::Message { exit, causes, .. }) => CliError::Message { exit, text, causes },
+        (Some(text), CliError::Message { exit, causes, source, .. }) => {
+            CliError::Message { exit, text, causes, source }
+        }
         (_, failure) => failure,
     }
 }
@@ -164,6 +173,25 @@ fn reserve_broker_ports() -> Result<u16, CliError> {
 }
 
 pub(crate) async fn run(mut args: DevArgs, global: &GlobalArgs) -> Result<(), CliError> {
+    if !args.temporary {
+        return Box::pin(run_in_data_dir(args, global)).await;
+    }
+
+    let dir =
+        TempDir::with_prefix("sequor-dev-").map_err(wrap_action_error("create a temporary directory"))?;
+    args.data = Some(dir.path().join("cluster"));
+    // The runtime would wait for a blocking task at exit, but not for a thread.
+    let (sender, stdin_closed) = oneshot::channel();
+    thread::spawn(move || sender.send(io::copy(&mut io::stdin(), &mut io::sink())));
+
+    // Dropping the cluster kills its brokers and waits for them, before the directory is deleted.
+    tokio::select! {
+        result = Box::pin(run_in_data_dir(args, global)) => result,
+        _ = stdin_closed => Ok(()),
+    }
+}
+
+async fn run_in_data_dir(mut args: DevArgs, global: &GlobalArgs) -> Result<(), CliError> {
     let data = &data_dir(&args, global);
     let request_timeout = global.request_timeout.get()?;
     if args.stop {

@@ -16,9 +16,8 @@ use sequor_cli_common::{
 };
 use sequor_client::{
     AckFuture, AppendAck, AppendError, Client, Config, Producer, Record,
-    core::NotAppliedError,
     protocol::{
-        BrokerId, Offset, Rejection, Sequence,
+        BrokerId, Offset, Sequence,
         batch::{BatchBuilder, BatchPushError},
         limits::BATCH_BYTES_MAX,
     },
@@ -343,7 +342,8 @@ impl Scenario<'_> {
         let mut writer = FramedWriter::new(&form, true);
         let mut tail = client.tail(Offset(0)).await?;
         while tail.position() < end {
-            let batch = connection::with_timeout(self.config.request_timeout, tail.next_batch()).await??;
+            let batch =
+                connection::with_timeout(self.config.request_timeout, tail.next_raw_batch()).await??;
             for record in batch.records() {
                 ordered &= record.offset.0 == records
                     && record.sequence.0 == records
@@ -397,10 +397,7 @@ async fn is_zombie_append_fenced(older: &Producer) -> Result<bool, CliError> {
     let outcome = older.append(Record::new(Bytes::from_static(b"from the grave"))).await;
     match outcome {
         Ok(_) => Ok(false),
-        Err(
-            AppendError::Fenced { .. }
-            | AppendError::Failed(NotAppliedError::Rejected(Rejection::Fenced { .. })),
-        ) => Ok(true),
+        Err(AppendError::Fenced(_)) => Ok(true),
         Err(error) => Err(error.into()),
     }
 }

@@ -7,7 +7,7 @@ use sequor_cli_common::{
 };
 use sequor_client::{
     Client, Compare, CompareOp, Transaction, TransactionResult,
-    protocol::{Offset, limits::KV_BYTES_MAX},
+    protocol::{LogBounds, Offset, TopicId, limits::KV_BYTES_MAX},
 };
 use tokio::io::AsyncBufRead;
 
@@ -17,29 +17,43 @@ use crate::records::input_reader::InputReader;
 #[derive(Clone, Copy, Debug)]
 pub(super) struct ExpectedOffset<'a> {
     pub(super) topic: Option<&'a str>,
+    /// The id that the topic must have, unless `offset` is 0.
+    pub(super) topic_id: Option<TopicId>,
     pub(super) offset: Offset,
 }
 
 impl ExpectedOffset<'_> {
-    /// Returns a transaction that only compares the end offset.
+    /// Returns a transaction that only compares the end offset, and the topic's id.
     pub(super) fn transaction(self) -> Transaction {
         Transaction::new().when(match self.topic {
-            Some(name) => Compare::TopicEnd(name.to_owned(), CompareOp::Equal, self.offset),
+            Some(name) => {
+                Compare::TopicUnchanged { topic: name.to_owned(), id: self.topic_id, end: self.offset }
+            }
             None => Compare::End(CompareOp::Equal, self.offset),
         })
     }
 
-    /// Returns an error with the actual end offset if the compare has failed.
+    /// Returns an error that says what has changed, if the compare has failed.
     pub(super) async fn check(self, client: &Client, done: &TransactionResult) -> Result<(), CliError> {
-        let end = match (&done.failed_compare, self.topic) {
+        let change = match (&done.failed_compare, self.topic) {
             (None, _) => return Ok(()),
-            (Some(_), None) => done.end,
-            (Some(_), Some(_)) => client.bounds(self.topic).await.context(nothing_written)?.end,
+            (Some(_), None) => self.describe_end(done.end),
+            (Some(_), Some(_)) => {
+                self.describe_topic(&client.bounds(self.topic).await.context(nothing_written)?)
+            }
         };
-        Err(CliExitCode::Precondition.with_message(format!(
-            "nothing was written: the next record would get offset {end}, not {}",
-            self.offset
-        )))
+        Err(CliExitCode::Precondition.with_message(format!("nothing was written: {change}")))
+    }
+
+    fn describe_topic(self, now: &LogBounds) -> String {
+        match self.topic_id.filter(|id| self.offset > Offset(0) && now.topic_id != Some(*id)) {
+            Some(id) => format!("the topic does not have the id {id}, so it was deleted after it was read"),
+            None => self.describe_end(now.end),
+        }
+    }
+
+    fn describe_end(self, end: Offset) -> String {
+        format!("the next record would get offset {end}, not {}", self.offset)
     }
 }
 

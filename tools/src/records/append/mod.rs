@@ -138,7 +138,7 @@ Examples:
   ./encode | sequor append --topic video --producer frames --length-prefixed
   date | sequor append --topic events --producer audit --continue
   date | sequor append --expect-end 42                only if the record gets offset 42
-  sequor append --topic account/42 --expect-offset 17 event.json
+  sequor append --topic account/42 --expect-offset 17 --topic-id 3 event.json
   sequor append --atomic --topic orders --expect-offset 0 orders.txt")]
 pub(crate) struct AppendArgs {
     /// Name of the producer, 1 to 255 bytes. Use one name per input: a later run with the same name resumes where this
@@ -196,10 +196,15 @@ pub(crate) struct AppendArgs {
     expect_end: Option<u64>,
 
     /// Append the whole input atomically, and only if its first record gets this topic offset. Exit code 3: the topic
-    /// has another end offset.
+    /// has another end offset or id. An offset above 0 needs --topic-id.
     #[arg(long, value_name = "OFFSET", value_parser = parse_number, requires = "topic",
           conflicts_with_all = ["producer", "expect_end"])]
     expect_offset: Option<u64>,
+
+    /// The id that `sequor topic describe` printed before you read the topic. A topic that is deleted and created again
+    /// has another id.
+    #[arg(long, value_name = "ID", value_parser = parse_number, requires = "expect_offset")]
+    topic_id: Option<u64>,
 
     /// When a batch counts as acknowledged. In every mode, exit code 0 means that a quorum has stored all records.
     #[arg(long, default_value = "quorum")]
@@ -265,7 +270,8 @@ impl AppendArgs {
 
     fn expected_offset(&self) -> Option<ExpectedOffset<'_>> {
         let offset = protocol::Offset(self.expect_end.or(self.expect_offset)?);
-        Some(ExpectedOffset { topic: self.expect_offset.and(self.topic.as_deref()), offset })
+        let topic = self.expect_offset.and(self.topic.as_deref());
+        Some(ExpectedOffset { topic, topic_id: self.topic_id.map(protocol::TopicId), offset })
     }
 
     /// Rejects the combinations of flags that need an explanation, or that clap cannot express.
@@ -275,6 +281,9 @@ impl AppendArgs {
                 "--atomic cannot be used with --producer or {PRODUCER_ENV_VAR}, because a transaction cannot be \
                  resumed. To make a rerun safe, pass --expect-offset or --expect-end"
             )));
+        }
+        if self.expect_offset.is_some_and(|offset| offset > 0) && self.topic_id.is_none() {
+            return Err(CliExitCode::Usage.with_message(super::topic::TOPIC_ID_REQUIRED));
         }
         if !self.atomic && self.expected_offset().is_some() && self.output == AckOutputFormat::Json {
             return Err(

@@ -17,12 +17,10 @@
 //! | `cluster.rs` | leases and locks |
 //! | `machine.rs` | a lease holder and its caller |
 //! | `process_tree.rs` | a watchdog and its process tree |
-//! | `failing_consumer.rs` | a command that fails on records, for `restart_policy.rs` |
 //!
 //! `SEQUOR_TEST_SEEDS=100..200` runs other seeds.
 
 mod cluster;
-mod failing_consumer;
 mod faults_and_checker;
 mod machine;
 mod process_tree;
@@ -34,16 +32,17 @@ use rand_chacha::ChaCha8Rng;
 #[cfg(sequor_bugs)]
 use sequor_injected_bugs::Bug;
 
+use self::faults_and_checker::run;
+
 const SEEDS: Range<u64> = 0..2000;
 
-/// The injectable bugs, each with the violation that the checker must report. The first five were once real bugs.
+/// The injectable bugs, each with the violation that the checker must report. The first four were once real bugs.
 #[cfg(sequor_bugs)]
-const INJECTED_BUGS: [(Bug, &str); 9] = [
+const INJECTED_BUGS: [(Bug, &str); 8] = [
     (Bug::HelperWithoutWatchdog, "TWO COMMANDS"),
     (Bug::WatchdogTrustsItsHolder, "TWO COMMANDS"),
     (Bug::RejectedHolderKeepsLease, "NO PROGRESS"),
     (Bug::NoWarningWhenFull, "MISSING WARNING"),
-    (Bug::OutageDeadLettered, "DEAD LETTERS"),
     (Bug::DescendantsStay, "TWO COMMANDS"),
     (Bug::NoSigkill, "NO PROGRESS"),
     (Bug::LeaseReleasedEarly, "TWO COMMANDS"),
@@ -55,10 +54,6 @@ type CheckResult = Result<(), String>;
 
 fn random_duration_ms(random: &mut ChaCha8Rng, range: Range<u64>) -> Duration {
     Duration::from_millis(random.random_range(range))
-}
-
-fn run(seed: u64) -> CheckResult {
-    faults_and_checker::run(seed).and_then(|()| failing_consumer::run(seed))
 }
 
 fn seeds() -> Range<u64> {

@@ -147,7 +147,7 @@ impl Cursor {
             return Poll::Ready(Ok(batch));
         }
         let Some(tail) = &mut self.tail else { return Poll::Pending };
-        let batch = pin!(tail.next_batch()).poll(context)?;
+        let batch = pin!(tail.next_raw_batch()).poll(context)?;
         self.end_offset = self.end_offset.max(tail.end());
         batch.map(Ok)
     }

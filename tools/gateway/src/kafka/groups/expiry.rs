@@ -201,8 +201,7 @@ mod tests {
             .grant("gateway", &rules.map(|rule| rule.parse::<AclRule>().unwrap()))
             .await
             .unwrap();
-        let gateway =
-            Client::connect(&cluster.client_config().impersonating("gateway".into())).await.unwrap();
+        let gateway = Client::connect(&cluster.client_config().impersonating("gateway")).await.unwrap();
         assert_eq!(groups_after_sweep(&gateway.kv(), EXPIRED_MS).await, ["denied"]);
     }
 }

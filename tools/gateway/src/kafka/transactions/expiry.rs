@@ -111,8 +111,7 @@ mod tests {
         while client.transactions().list().await.unwrap().iter().any(|it| it.failure.is_none()) {}
         let rules = ["read state", "transaction kafka/*"].map(|rule| rule.parse::<AclRule>().unwrap());
         client.acls().grant("gateway", &rules).await.unwrap();
-        let gateway =
-            Client::connect(&cluster.client_config().impersonating("gateway".into())).await.unwrap();
+        let gateway = Client::connect(&cluster.client_config().impersonating("gateway")).await.unwrap();
 
         abort_timed_out(&gateway.kv()).await.unwrap();
         delete_idle_ids(&gateway.kv(), i64::MAX).await.unwrap();
