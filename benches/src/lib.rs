@@ -7,6 +7,7 @@
 //! | `bench/` | `bench`: throughput, latency, and the time to recover from a failure |
 //! | `growth/` | `growth`: how costs grow with the number of clients, names and idle days |
 //! | `null_log/` | `null-log`: a baseline that only writes three copies to three disks |
+//! | `delay_proxy.rs` | `delay`: adds a round-trip time to a cluster that a script has started |
 //! | `id_allocation_load.rs` | `ids`: allocates unique IDs as fast as possible |
 //! | `lease_keep_alive_load.rs` | `leases`: keeps many leases alive from many clients |
 //!
@@ -23,6 +24,7 @@
 
 mod bench;
 mod child_process;
+mod delay_proxy;
 mod growth;
 mod id_allocation_load;
 mod lease_keep_alive_load;
@@ -69,6 +71,8 @@ enum Command {
     Leases(lease_keep_alive_load::LeasesArgs),
     /// Allocate unique IDs as fast as possible.
     Ids(id_allocation_load::IdsArgs),
+    /// Delay the traffic of brokers that advertise other addresses than they listen on.
+    Delay(delay_proxy::DelayArgs),
     /// Run one broker, as `sequor serve` does. The other commands use this to start their clusters.
     #[command(hide = true)]
     Serve(ServeArgs),
@@ -99,6 +103,7 @@ fn run(cli: Cli) -> Result<(), CliError> {
         Command::NullLog(args) => block_on(null_log::run(args)),
         Command::Leases(args) => block_on(lease_keep_alive_load::run(&args)),
         Command::Ids(args) => block_on(id_allocation_load::run(&args)),
+        Command::Delay(args) => block_on(delay_proxy::run(&args)),
         Command::Serve(args) => serve::run(args),
     }
 }
