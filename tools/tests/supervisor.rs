@@ -166,7 +166,8 @@ fn only_allowed_modules_spawn_processes() {
     let allowed = [
         "tools/src/supervisor/command.rs",
         "tools/src/supervisor/watchdog.rs",
-        // These files start sequor itself, without a lock: brokers, `dev --detach` and its gateway.
+        // These files start sequor itself, without a lock: a test's cluster, brokers, `dev --detach` and its gateway.
+        "client/src/testing.rs",
         "tools/src/local_cluster/cluster.rs",
         "tools/src/local_cluster/dev/daemonize.rs",
         "tools/src/local_cluster/dev/gateway.rs",

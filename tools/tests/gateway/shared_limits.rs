@@ -197,11 +197,12 @@ async fn assert_unread_responses_delay_only_their_user(path: &str, message: Opti
         }
     };
     let shop = connect_with_small_window(&gateway).await;
-    let ops = connect_with_small_window(&gateway).await;
     let scenario = async {
         let mut started: FuturesUnordered<_> =
             (0..FITTING + 5).map(|_| tokio::spawn(start_reading(shop.clone(), request(SHOP)))).collect();
         let mut unread: Vec<_> = started.by_ref().take(FITTING - 5).collect().await;
+        // The gateway closes a connection that has not authenticated in time, so this one is opened late.
+        let ops = connect_with_small_window(&gateway).await;
         for _ in 0..20 {
             drop(start_reading(ops.clone(), request(OPS)).await);
         }
