@@ -235,7 +235,7 @@ def _canonical(value: Any) -> str:
         return "[" + ",".join(map(_canonical, value)) + "]"
     contents: object
     if isinstance(value, type):
-        contents = value.__qualname__
+        contents = [value.__module__, value.__qualname__]
     elif isinstance(value, Decimal) and value.is_finite():
         sign, digits, exponent = value.as_tuple()
         significant = "".join(map(str, digits)).rstrip("0")

@@ -108,8 +108,9 @@ class _Digester:
             if not _is_function(value):
                 return _codec.digest(value)
             is_recursive = any(_unwrap(value) is function for function in self.enclosing)
-            inputs = None if is_recursive else self.digest_inputs(value, _defaults(value))
-            return _codec.digest([value.__qualname__.rpartition("<locals>.")[2], inputs])
+            inputs = _bound_object(value) if is_recursive else self.digest_inputs(value, _defaults(value))
+            module = getattr(value, "__module__", None)
+            return _codec.digest([module, value.__qualname__.rpartition("<locals>.")[2], inputs])
         except TypeError as error:
             advice = f"If it does not identify the work, pass `ignore=[{name!r}]`"
             raise TypeError(f"`once` cannot compare {name!r}: {error}. {advice}") from None
