@@ -11,11 +11,15 @@ pub struct StreamId(pub u64);
 
 /// Identifies a connected client: see [`BrokerCore::register_client`](crate::core::BrokerCore::register_client).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub struct ClientId(u64);
+pub struct ClientId {
+    number: u64,
+    /// False for a connection of the administrator.
+    is_subject_to_acl: bool,
+}
 
 impl ClientId {
-    /// The administrator, to whom no ACL applies.
-    const ADMINISTRATOR: Self = Self(0);
+    /// The entry that all connections of the administrator have in the registry.
+    const ADMINISTRATOR: Self = Self { number: 0, is_subject_to_acl: false };
 }
 
 /// Identifies the sender of a request, and the destination of its response.
@@ -48,17 +52,18 @@ impl Default for ClientRegistry {
 impl ClientRegistry {
     /// Registers a newly connected client.
     pub(super) fn register(&mut self, principal: Principal) -> ClientId {
-        if principal == Principal::administrator() {
-            return ClientId::ADMINISTRATOR;
-        }
         self.last_id += 1;
-        self.principals.insert(ClientId(self.last_id), principal);
-        ClientId(self.last_id)
+        let client =
+            ClientId { number: self.last_id, is_subject_to_acl: principal != Principal::administrator() };
+        if client.is_subject_to_acl {
+            self.principals.insert(client, principal);
+        }
+        client
     }
 
     /// Unregisters a client that has disconnected.
     pub(super) fn unregister(&mut self, client: ClientId) {
-        if client != ClientId::ADMINISTRATOR {
+        if client.is_subject_to_acl {
             self.principals.remove(&client);
         }
     }
@@ -70,11 +75,12 @@ impl ClientRegistry {
 
     /// Returns a client's principal.
     pub(super) fn principal(&self, client: ClientId) -> &Principal {
-        self.principals.get(&client).unwrap_or(&self.fallback_principal)
+        let entry = if client.is_subject_to_acl { client } else { ClientId::ADMINISTRATOR };
+        self.principals.get(&entry).unwrap_or(&self.fallback_principal)
     }
 
     /// Returns a client's principal if ACLs apply to it, or `None` for the administrator.
     pub(super) fn non_admin_principal(&self, client: ClientId) -> Option<&Principal> {
-        (client != ClientId::ADMINISTRATOR).then(|| self.principal(client))
+        client.is_subject_to_acl.then(|| self.principal(client))
     }
 }

@@ -28,7 +28,6 @@ use std::{
     time::{Duration, Instant, SystemTime, UNIX_EPOCH},
 };
 
-use bytes::Bytes;
 use sequor_protocol::{
     BrokerId, BrokerStatus, ClockStatus, DivergedFollower, Response, SegmentResourceKind, SpacePressure,
     limits::STATUS_CERTIFICATES_MAX,
@@ -459,7 +458,7 @@ impl<'a> BrokerEventLoop<'a> {
         let slice = (start - self.last_delivery).clamp(DELIVERY_SLICE, SERVING_TIME_PER_ITERATION_MAX);
         let delivering = self.time_spent_delivering;
         while let Some(delivery) = core.poll_subscriber_delivery(DELIVERY_BYTES) {
-            bytes += delivery_payload_bytes(&delivery.response);
+            bytes += delivery.response.delivered_bytes();
             self.dispatch_response(core, delivery);
             self.last_delivery = Instant::now();
             let took = self.last_delivery - start;
@@ -694,18 +693,6 @@ fn check_halted(broker: &Broker, core: &BrokerCore) -> Result<(), ServeError> {
         return Err(ServeError::Panicked);
     }
     Ok(())
-}
-
-/// Returns the size of the records or values in a delivery, in bytes.
-fn delivery_payload_bytes(delivery: &Response) -> usize {
-    match delivery {
-        Response::Delivery(delivery) => delivery.chunks.iter().map(Bytes::len).sum(),
-        Response::Changes(changes) => {
-            let values = changes.items.iter().filter_map(|changed| changed.current.value.as_ref());
-            values.map(Bytes::len).sum()
-        }
-        _ => 0,
-    }
 }
 
 /// Returns the local wall-clock time, in milliseconds since the Unix epoch.

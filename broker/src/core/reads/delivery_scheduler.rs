@@ -2,7 +2,7 @@
 //!
 //! A reader is registered when its request is accepted, and removed when it is cancelled or evicted
 //! (`follower_reads.rs`). The broker prepares at most [`DELIVERIES_AHEAD_MAX`] unconsumed deliveries per reader, so a
-//! slow reader costs little memory and does not delay the others.
+//! slow reader costs little memory and does not delay the others. `delivery_queue.rs` limits their total size.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -19,6 +19,7 @@ use sequor_wal::{Index, PrefetchTask, ReadBlockingPolicy};
 
 use super::{
     DiskReadRetries, ReadResult, Subscription,
+    delivery_queue::DeliveryQueue,
     subscription_index::SubscriptionIndex,
     watch_index::{ReaderId, WatchIndex},
     watcher::{CachedDelivery, Watcher},
@@ -64,8 +65,8 @@ enum ReaderState {
 pub(super) struct StreamingReader {
     pub(super) caller: RequestOrigin,
     source: ReaderSource,
-    /// Number of unconsumed deliveries, including the initial response.
-    unconsumed_delivery_count: usize,
+    /// The sizes in bytes of the unconsumed deliveries, including the initial response, oldest first.
+    unconsumed_deliveries: VecDeque<usize>,
     state: ReaderState,
     disk_read_retries: DiskReadRetries,
 }
@@ -73,6 +74,10 @@ pub(super) struct StreamingReader {
 impl StreamingReader {
     pub(super) fn id(&self) -> ReaderId {
         (self.caller.stream, self.caller.id)
+    }
+
+    fn unconsumed_bytes(&self) -> usize {
+        self.unconsumed_deliveries.iter().sum()
     }
 
     /// Returns the permission that the reader requires.
@@ -115,23 +120,19 @@ impl StreamingReader {
         }
     }
 
-    /// Returns the reader with its count of unconsumed deliveries incremented.
+    /// Returns the reader with another unconsumed delivery.
     ///
     /// A subscription that has caught up becomes idle at once. In a busy log, it would otherwise find more records to
     /// skip in each round, and never get into the index.
-    pub(super) fn with_delivery_in_flight(self, applied: AppliedView<'_>) -> Self {
+    pub(super) fn with_delivery_in_flight(mut self, applied: AppliedView<'_>, bytes: usize) -> Self {
+        self.unconsumed_deliveries.push_back(bytes);
         let state = match &self.source {
             ReaderSource::Log(subscription) if subscription.is_caught_up(applied.machine()) => {
                 ReaderState::Idle
             }
             _ => self.state,
         };
-        Self {
-            state,
-            unconsumed_delivery_count: self.unconsumed_delivery_count + 1,
-            disk_read_retries: DiskReadRetries::default(),
-            ..self
-        }
+        Self { state, disk_read_retries: DiskReadRetries::default(), ..self }
     }
 
     /// Returns the reader marked as caught up.
@@ -153,13 +154,13 @@ impl StreamingReader {
 ///
 /// Invariants:
 /// 1. `delivery_queue` contains the readers in state [`ReaderState::Due`], and possibly some that were removed.
+///    It counts the unconsumed deliveries of `readers`.
 /// 2. `idle_subscription_index` and `idle_watcher_index` contain the readers in state [`ReaderState::Idle`]. Nothing
 ///    was written for them since they were last served.
 #[derive(Debug, Default)]
 pub(super) struct ReaderRegistry {
     readers: BTreeMap<ReaderId, StreamingReader>,
-    /// The readers that are ready for a delivery, in round-robin order.
-    delivery_queue: VecDeque<ReaderId>,
+    delivery_queue: DeliveryQueue,
     /// Idle readers of the log.
     idle_subscription_index: SubscriptionIndex,
     /// Idle watchers of keys.
@@ -186,7 +187,7 @@ impl ReaderRegistry {
         let reader = StreamingReader {
             caller,
             source,
-            unconsumed_delivery_count: 1,
+            unconsumed_deliveries: [0].into(),
             state: ReaderState::Busy,
             disk_read_retries: DiskReadRetries::default(),
         };
@@ -197,10 +198,10 @@ impl ReaderRegistry {
     fn schedule_delivery(&mut self, key: ReaderId) {
         if let Some(reader) = self.readers.get_mut(&key)
             && reader.state == ReaderState::Busy
-            && reader.unconsumed_delivery_count < DELIVERIES_AHEAD_MAX
+            && reader.unconsumed_deliveries.len() < DELIVERIES_AHEAD_MAX
         {
             reader.state = ReaderState::Due;
-            self.delivery_queue.push_back(key);
+            self.delivery_queue.push(reader.caller.client, key);
         }
     }
 
@@ -353,7 +354,7 @@ impl ReaderRegistry {
             return None;
         }
         let Some((&key, &StreamingReader { caller, .. })) = self.readers.first_key_value() else {
-            self.delivery_queue.clear();
+            self.delivery_queue = DeliveryQueue::default();
             self.is_evicting_all_readers = false;
             return None;
         };
@@ -364,7 +365,8 @@ impl ReaderRegistry {
     /// Records that a reader has consumed a delivery, which frees capacity for another.
     pub(super) fn handle_delivery_consumed(&mut self, key: ReaderId) {
         if let Some(reader) = self.readers.get_mut(&key) {
-            reader.unconsumed_delivery_count = reader.unconsumed_delivery_count.saturating_sub(1);
+            let bytes = reader.unconsumed_deliveries.pop_front().unwrap_or(0);
+            self.delivery_queue.release(reader.caller.client, bytes);
             self.schedule_delivery(key);
         }
     }
@@ -378,14 +380,23 @@ impl ReaderRegistry {
 
     pub(super) fn remove(&mut self, key: ReaderId) {
         self.remove_from_idle(key);
-        self.readers.remove(&key);
+        self.take(key);
+    }
+
+    fn take(&mut self, key: ReaderId) -> Option<StreamingReader> {
+        let reader = self.readers.remove(&key)?;
+        self.delivery_queue.release(reader.caller.client, reader.unconsumed_bytes());
+        Some(reader)
     }
 
     /// Removes and returns the next reader to serve. The caller puts it back unless its subscription has ended.
     pub(super) fn take_next_to_serve(&mut self) -> Option<StreamingReader> {
-        let next =
-            std::iter::from_fn(|| self.delivery_queue.pop_front()).find_map(|key| self.readers.remove(&key));
-        next.map(|reader| StreamingReader { state: ReaderState::Busy, ..reader })
+        loop {
+            let key = self.delivery_queue.pop()?;
+            if let Some(reader) = self.take(key) {
+                return Some(StreamingReader { state: ReaderState::Busy, ..reader });
+            }
+        }
     }
 
     /// Resumes a reader that was idle or whose disk read has completed.
@@ -408,13 +419,16 @@ impl ReaderRegistry {
             _ => {}
         }
 
+        self.delivery_queue.hold(reader.caller.client, reader.unconsumed_bytes());
         self.readers.insert(key, reader);
         self.schedule_delivery(key);
     }
 
     /// Recomputes the delivery queue and the indexes of the idle readers.
     pub(super) fn check_invariants(&self) {
-        let queued: BTreeSet<_> = self.delivery_queue.iter().copied().collect();
+        let queued: BTreeSet<_> = self.delivery_queue.readers().collect();
+        let unconsumed: usize = self.readers.values().map(StreamingReader::unconsumed_bytes).sum();
+        assert_eq!(self.delivery_queue.held_bytes(), unconsumed, "the size of the unconsumed deliveries");
         let mut subscriptions = SubscriptionIndex::default();
         let mut watchers = WatchIndex::default();
         for (&id, reader) in &self.readers {

@@ -14,6 +14,7 @@
 //! | `read_result.rs`, `disk_reads.rs` | reads that wait for the disk |
 
 mod backup;
+mod delivery_queue;
 mod delivery_scheduler;
 mod disk_reads;
 mod offset_for_time;
@@ -292,7 +293,8 @@ impl ReadService {
                 ReadResult::Ready(response) => {
                     let caller = reader.caller;
                     if !matches!(response, Response::Rejected(_)) {
-                        self.readers.reinsert_reader(reader.with_delivery_in_flight(applied));
+                        let bytes = response.delivered_bytes();
+                        self.readers.reinsert_reader(reader.with_delivery_in_flight(applied, bytes));
                     }
                     return Ok(Some((caller, response)));
                 }

@@ -351,6 +351,22 @@ impl Response {
         self.frame_kind() == RESPONSE_BIT | request.opcode()
     }
 
+    /// Returns the approximate size in memory of the batches or key changes of a delivery, in bytes. Returns 0 for any
+    /// other response.
+    #[must_use]
+    pub fn delivered_bytes(&self) -> usize {
+        match self {
+            Self::Delivery(delivery) => delivery.chunks.iter().map(bytes::Bytes::len).sum(),
+            Self::Changes(changes) => {
+                let versions =
+                    changes.items.iter().flat_map(|change| change.previous.iter().chain([&change.current]));
+                let bytes = versions.map(|it| it.key.len() + it.value.as_ref().map_or(0, bytes::Bytes::len));
+                size_of_val(&changes.items[..]) + bytes.sum::<usize>()
+            }
+            _ => 0,
+        }
+    }
+
     /// Returns whether this is the last response to its request.
     #[must_use]
     pub fn is_final(&self) -> bool {
