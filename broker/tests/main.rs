@@ -91,6 +91,7 @@ mod staged_lag;
 mod staged_sequences;
 mod staged_storage;
 mod staged_transactions;
+mod stalled_readers;
 mod state_machine;
 mod state_machine_limits;
 mod subscriptions;

@@ -48,6 +48,10 @@ pub struct Config {
     pub batch_bytes: usize,
     /// Maximum number of watches and tails that are open at once. Default and limit: [`SUBSCRIPTIONS_MAX`].
     pub subscriptions: usize,
+    /// Maximum total size in bytes of what all watches and tails have received and the program has not consumed, from
+    /// 1 MiB to 1 GiB. At the limit, **an unread tail delays the others' deliveries** of 1 KiB or more.
+    /// Default: none, so each holds up to 4 MiB, or one larger batch.
+    pub read_ahead_bytes: Option<usize>,
     /// The upper bound for path MTU discovery, as a UDP payload size in bytes.
     pub mtu: u16,
     /// The congestion control for the data that this client sends. Default: that of the context file, or Cubic.
@@ -127,6 +131,7 @@ impl Config {
             batch_records: BATCH_RECORDS_MAX,
             batch_bytes: BATCH_BYTES_MAX,
             subscriptions: SUBSCRIPTIONS_MAX,
+            read_ahead_bytes: None,
             mtu: MTU,
             congestion_control: CongestionControl::default(),
             tcp_only: false,
@@ -238,6 +243,7 @@ impl Config {
             self.in_flight_batches.map(|batches| batches.clamp(1, IN_FLIGHT_BATCHES_MAX));
         self.in_flight_bytes = self.in_flight_bytes.clamp(BATCH_BYTES_MAX, 1 << 30);
         self.subscriptions = self.subscriptions.min(SUBSCRIPTIONS_MAX);
+        self.read_ahead_bytes = self.read_ahead_bytes.map(|bytes| bytes.clamp(1 << 20, 1 << 30));
         self
     }
 }

@@ -745,7 +745,7 @@ impl ClientCore {
     }
 
     /// Schedules a flush. It runs once, in the next `poll_transmit`, after all inputs are handled.
-    fn schedule_flush(&mut self, now: MonotonicInstant) {
+    pub(super) fn schedule_flush(&mut self, now: MonotonicInstant) {
         self.unflushed_input_at = Some(now);
     }
 

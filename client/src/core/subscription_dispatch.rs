@@ -12,7 +12,7 @@ use super::{
     routing::Route,
     subscription::Subscription,
 };
-use crate::protocol::{BrokerId, ReadConsistency, RequestMetadata};
+use crate::protocol::{BrokerId, ReadConsistency, RequestId, RequestMetadata};
 
 /// Number of response timeouts within which a follower must accept a stream. It has to ask the leader first.
 const SUBSCRIBE_RESPONSE_TIMEOUTS: u32 = 2;
@@ -89,6 +89,15 @@ impl ClientCore {
                 self.pending_io_actions.push_back(IoAction::Unsubscribe { broker, id });
                 self.on_subscription_closed(now, key, id);
             }
+        }
+    }
+
+    /// Replaces the stream `id`, which the driver has stopped reading because the application was slow. The new stream
+    /// starts after the last response that the core has received.
+    pub fn resume_subscription(&mut self, now: MonotonicInstant, id: RequestId) {
+        if let Some(key) = self.subscription_for_stream(id) {
+            self.reopen_stream(now, key);
+            self.schedule_flush(now);
         }
     }
 

@@ -4,20 +4,18 @@ use std::{
     collections::VecDeque,
     future::poll_fn,
     pin::Pin,
-    sync::Arc,
     task::{Context, Poll, ready},
 };
 
 use futures_util::Stream;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
+use tokio::sync::{OwnedSemaphorePermit, mpsc};
 
 use crate::{
     client::Client,
     core::LocalSubscriptionId,
     error::{CallError, TailError},
-    network::driver_commands::{
-        DELIVERIES_MAX, DriverCommand, DroppedHandle, SubscriptionSink, WatchDelivery,
-    },
+    network::driver_commands::{DriverCommand, DroppedHandle, SubscriptionSink, WatchDelivery},
+    network::read_ahead::DeliveryPermit,
     protocol::{KeyChange, Revision, WatchQuery},
 };
 
@@ -45,7 +43,7 @@ pub struct Watcher {
     deliveries: mpsc::UnboundedReceiver<Result<WatchDelivery, TailError>>,
     buffered: VecDeque<WatchEvent>,
     /// The backpressure permit for the events in `buffered`.
-    backpressure_permit: Option<OwnedSemaphorePermit>,
+    backpressure_permit: Option<DeliveryPermit>,
     /// Whether the stream has yielded its error.
     is_terminated: bool,
 }
@@ -53,10 +51,8 @@ pub struct Watcher {
 impl Watcher {
     pub(crate) async fn start(client: Client, watch: WatchQuery) -> Result<Self, CallError> {
         let stream = client.reserve_subscription()?;
-        let permits = Arc::new(Semaphore::new(DELIVERIES_MAX));
         let (changes, deliveries) = mpsc::unbounded_channel();
-        let command =
-            |reply| DriverCommand::Watch { watch, permits, sink: SubscriptionSink::Keys(changes), reply };
+        let command = |reply| DriverCommand::Watch { watch, sink: SubscriptionSink::Keys(changes), reply };
         let key = client.send_command(command).await.ok_or(CallError::Closed)?;
         Ok(Self {
             subscription: key,

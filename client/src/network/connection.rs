@@ -18,12 +18,12 @@ use bytes::Bytes;
 use quinn::{Connection, Endpoint, RecvStream, SendStream};
 use rustls::pki_types::UnixTime;
 use tokio::{
-    sync::{OwnedSemaphorePermit, Semaphore, mpsc, watch},
+    sync::{mpsc, watch},
     time::sleep,
 };
 
 #[cfg(feature = "test-transport")]
-use crate::network::test_transport::{InboundMessage, SubscriptionGuard, TestConnection, TestTransport};
+use crate::network::test_transport::{InboundMessage, TestConnection, TestTransport};
 use crate::{
     core::{CALLS_IN_FLIGHT_MAX, WRITES_IN_FLIGHT_MAX},
     health::ConnectionHealth,
@@ -32,15 +32,13 @@ use crate::{
         connector::{Connector, Destination, Path},
         credentials::{LoadedCredentials, RELOAD_INTERVAL},
         dev_cluster_mismatch,
-        driver_commands::DELIVERIES_MAX,
+        read_ahead::DeliveryPermit,
         silent_path,
         tunnel::RelayRoute,
     },
     protocol::{
         BrokerId, ClientHello, Member, RequestId, Response, ServerHello, StreamKind,
-        batch::Batch,
         frame::{self, Frame, FrameDecoder, RawFrame, encode_client_hello},
-        limits::DELIVERY_BYTES_MAX,
     },
 };
 
@@ -71,12 +69,14 @@ pub(crate) enum ConnectionEvent {
         connection_id: u64,
         id: RequestId,
         response: Response,
-        permit: Option<OwnedSemaphorePermit>,
+        permit: Option<DeliveryPermit>,
     },
     /// A large response is still arriving.
     PartialResponse { broker: BrokerId },
     /// A subscription's stream was closed.
     StreamClosed { broker: BrokerId, connection_id: u64, id: RequestId },
+    /// A subscription that has closed its stream after a stall has room for deliveries again.
+    StreamResumable { broker: BrokerId, connection_id: u64, id: RequestId },
     /// A relay has named the members of the cluster.
     Members(Vec<Member>),
     /// The connection was lost, or could not be established.
@@ -425,7 +425,7 @@ impl ConnectionTask {
     }
 }
 
-async fn start_stream(
+pub(super) async fn start_stream(
     send: &mut SendStream,
     kind: StreamKind,
     frame: Frame,
@@ -452,17 +452,17 @@ async fn write_frames(
 
 /// Reads frames from one stream.
 #[derive(Debug)]
-struct FrameReader {
+pub(super) struct FrameReader {
     recv: RecvStream,
     decoder: FrameDecoder,
 }
 
 impl FrameReader {
-    fn new(recv: RecvStream) -> Self {
+    pub(super) fn new(recv: RecvStream) -> Self {
         Self { recv, decoder: FrameDecoder::new() }
     }
 
-    async fn next(&mut self) -> Result<RawFrame, BrokerConnectionError> {
+    pub(super) async fn next(&mut self) -> Result<RawFrame, BrokerConnectionError> {
         loop {
             if let Some(frame) = self.decoder.next()? {
                 return Ok(frame);
@@ -476,95 +476,4 @@ impl FrameReader {
         self.decoder.push(chunk.bytes);
         Ok(())
     }
-}
-
-/// The task that reads one subscription's stream.
-#[derive(Debug)]
-pub(crate) struct SubscriptionTask {
-    pub(crate) broker: BrokerId,
-    pub(crate) connection_id: u64,
-    pub(crate) id: RequestId,
-    pub(crate) subscribe_frame: Frame,
-    pub(crate) source: StreamSource,
-    /// Flow-control permits for unconsumed deliveries. The stream is not read while none is free, except for its
-    /// first response: the core would take the delay for a failure of the broker.
-    pub(crate) delivery_permits: Arc<Semaphore>,
-    pub(crate) events: mpsc::Sender<ConnectionEvent>,
-}
-
-impl SubscriptionTask {
-    /// Opens the stream, and forwards its frames to the driver until it ends.
-    pub(crate) async fn run(self) {
-        let broker = self.broker;
-        let connection_id = self.connection_id;
-        let id = self.id;
-        let events = self.events.clone();
-        let result = match self.source.clone() {
-            StreamSource::Quic(connection) => self.forward_frames(connection).await,
-            #[cfg(feature = "test-transport")]
-            StreamSource::Simulated(test_connection) => self.read_simulated(test_connection).await,
-        };
-        if let Err(error) = result {
-            tracing::debug!(%broker, error = &error as &dyn std::error::Error, "a subscription's stream ended");
-        }
-        let _gone = events.send(ConnectionEvent::StreamClosed { broker, connection_id, id }).await;
-    }
-
-    async fn forward_frames(self, connection: Connection) -> Result<(), BrokerConnectionError> {
-        let (mut send, recv) = connection.open_bi().await?;
-        start_stream(&mut send, StreamKind::Subscription, self.subscribe_frame).await?;
-        let mut frames = FrameReader::new(recv);
-        let mut permit: Option<OwnedSemaphorePermit> = None;
-        loop {
-            let (id, response) = frames.next().await?.into_response()?;
-            if let (Some(permit), extra @ 1..) = (&mut permit, decompression_permits(&response)) {
-                let Ok(more) = Arc::clone(&self.delivery_permits).acquire_many_owned(extra).await else {
-                    return Ok(());
-                };
-                permit.merge(more);
-            }
-            let broker = self.broker;
-            let connection_id = self.connection_id;
-            let response = ConnectionEvent::Response { broker, connection_id, id, response, permit };
-            if self.events.send(response).await.is_err() {
-                return Ok(());
-            }
-            let Ok(next) = Arc::clone(&self.delivery_permits).acquire_owned().await else { return Ok(()) };
-            permit = Some(next);
-        }
-    }
-
-    #[cfg(feature = "test-transport")]
-    async fn read_simulated(
-        self,
-        test_connection: Arc<dyn TestConnection>,
-    ) -> Result<(), BrokerConnectionError> {
-        let Self { broker, connection_id, id, subscribe_frame, delivery_permits, events, .. } = self;
-        let (sender, mut inbound) = mpsc::unbounded_channel();
-        test_connection.subscribe(id, subscribe_frame, sender);
-
-        let guard = SubscriptionGuard { connection: test_connection, id };
-        let mut permit = None;
-        loop {
-            let Some(InboundMessage::Response(id, response)) = inbound.recv().await else {
-                return Err(BrokerConnectionError::Ended);
-            };
-            guard.connection.consumed(id);
-            let response = ConnectionEvent::Response { broker, connection_id, id, response, permit };
-            if events.send(response).await.is_err() {
-                return Ok(());
-            }
-            let Ok(next) = Arc::clone(&delivery_permits).acquire_owned().await else { return Ok(()) };
-            permit = Some(next);
-        }
-    }
-}
-
-/// Returns how many further deliveries a response counts as, because the client buffers its batches decompressed.
-fn decompression_permits(response: &Response) -> u32 {
-    let Response::Delivery(delivery) = response else { return 0 };
-    // A broker delivers a very large batch alone.
-    let first =
-        delivery.batches().flatten().next().and_then(|stored| Batch::parse_trusted(stored.batch).ok());
-    first.map_or(0, |batch| batch.decompressed_bytes() / DELIVERY_BYTES_MAX).min(DELIVERIES_MAX - 1) as u32
 }

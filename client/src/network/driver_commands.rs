@@ -3,7 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use tokio::{
-    sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot},
+    sync::{mpsc, oneshot},
     time::Instant,
 };
 
@@ -12,6 +12,7 @@ use crate::{
         DeliveredBatch, LocalProducerId, LocalSubscriptionId, ProducerOptions, TargetBroker, Transaction,
     },
     error::{AppendError, CallError, OpenProducerError, TailError},
+    network::read_ahead::DeliveryPermit,
     protocol::{
         self, FenceScope, Member, Offset, ProducerId, RecordFilter, Rejection, Request, Response, Token,
         WatchBatch, WatchQuery,
@@ -25,9 +26,6 @@ use crate::{
 
 pub(crate) type ReplySender<T> = oneshot::Sender<T>;
 
-/// Maximum number of deliveries of one subscription that the application has not consumed yet.
-pub(crate) const DELIVERIES_MAX: usize = 8;
-
 /// The batches that the driver passes to a tail.
 #[derive(Debug)]
 pub(crate) struct TailDelivery {
@@ -38,7 +36,7 @@ pub(crate) struct TailDelivery {
     pub(crate) end_offset: Offset,
     /// A flow-control permit, released when the application consumes this delivery. Only then does the client read more
     /// from the broker.
-    pub(crate) backpressure_permit: Option<OwnedSemaphorePermit>,
+    pub(crate) backpressure_permit: Option<DeliveryPermit>,
 }
 
 /// The changes that the driver passes to a watcher.
@@ -46,7 +44,7 @@ pub(crate) struct TailDelivery {
 pub(crate) struct WatchDelivery {
     pub(crate) changes: WatchBatch,
     /// A flow-control permit, released when the application consumes these changes.
-    pub(crate) backpressure_permit: Option<OwnedSemaphorePermit>,
+    pub(crate) backpressure_permit: Option<DeliveryPermit>,
 }
 
 /// The channel to the tail or watcher that consumes a subscription.
@@ -108,7 +106,6 @@ pub(crate) enum DriverCommand {
     Tail {
         from: Offset,
         filter: RecordFilter,
-        permits: Arc<Semaphore>,
         sink: SubscriptionSink,
         reply: ReplySender<LocalSubscriptionId>,
     },
@@ -119,7 +116,6 @@ pub(crate) enum DriverCommand {
     },
     Watch {
         watch: WatchQuery,
-        permits: Arc<Semaphore>,
         sink: SubscriptionSink,
         reply: ReplySender<LocalSubscriptionId>,
     },

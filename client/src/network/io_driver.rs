@@ -19,7 +19,7 @@ use std::{
 
 use sequor_transport::quic::IDLE_TIMEOUT;
 use tokio::{
-    sync::{OwnedSemaphorePermit, Semaphore, mpsc, watch},
+    sync::{mpsc, watch},
     task::AbortHandle,
     time::{Instant, Sleep, sleep_until, timeout},
 };
@@ -37,7 +37,6 @@ use crate::{
         attempt_errors::AttemptErrors,
         connection::{
             ClientTransport, ConnectionEvent, ConnectionHandle, ConnectionTask, FRAMES_MAX, RequestStream,
-            SubscriptionTask,
         },
         connection_error::BrokerConnectionError,
         connector::Destination,
@@ -45,6 +44,8 @@ use crate::{
             DriverCommand, DroppedHandle, OpenProducerResult, OpenedProducer, ProducerIdentity, ReplySender,
             SubscriptionSink, TailDelivery, WatchDelivery,
         },
+        read_ahead::{DeliveryPermit, ReadAhead, ReadAheadBudget},
+        subscription_task::SubscriptionTask,
     },
     protocol::{
         self, BrokerId, ClientHello, Request, RequestId, RequestMetadata, Response, StreamKind, VERSION,
@@ -99,7 +100,7 @@ impl Drop for BrokerLink {
 
 #[derive(Debug)]
 struct ActiveSubscription {
-    delivery_permits: Arc<Semaphore>,
+    read_ahead: Arc<ReadAhead>,
     sink: SubscriptionSink,
 }
 
@@ -137,6 +138,7 @@ pub(crate) fn spawn_driver(
         producers_to_poll: BTreeSet::new(),
         call_replies: BTreeMap::new(),
         subscriptions: BTreeMap::new(),
+        read_ahead_budget: config.read_ahead_bytes.map(ReadAheadBudget::new),
         unreported_append_error: None,
         producer_close_waiters: Vec::new(),
         close_reply: None,
@@ -170,6 +172,7 @@ struct ClientDriver {
     producers_to_poll: BTreeSet<LocalProducerId>,
     call_replies: BTreeMap<CallId, ReplySender<Result<Response, CallError>>>,
     subscriptions: BTreeMap<LocalSubscriptionId, ActiveSubscription>,
+    read_ahead_budget: Option<ReadAheadBudget>,
     /// The first failure of a closed or dropped producer that the application has not received.
     unreported_append_error: Option<AppendError>,
     /// The callers of [`Client::close`](crate::Client::close) that wait until all producers are closed.
@@ -323,22 +326,14 @@ impl ClientDriver {
                 let call = self.core.transact_idempotent(now, transaction, self.to_monotonic(deadline));
                 self.call_replies.insert(call, reply);
             }
-            DriverCommand::Tail { from, filter, permits, sink, reply } => {
+            DriverCommand::Tail { from, filter, sink, reply } => {
                 let key = self.core.subscribe_filtered(now, from, filter);
-                self.register_subscription(
-                    key,
-                    ActiveSubscription { delivery_permits: permits, sink },
-                    reply,
-                );
+                self.register_subscription(key, sink, reply);
             }
             DriverCommand::AwaitOffset { tail, offset } => self.core.request_progress_at(now, tail, offset),
-            DriverCommand::Watch { watch, permits, sink, reply } => {
+            DriverCommand::Watch { watch, sink, reply } => {
                 let key = self.core.watch(now, watch);
-                self.register_subscription(
-                    key,
-                    ActiveSubscription { delivery_permits: permits, sink },
-                    reply,
-                );
+                self.register_subscription(key, sink, reply);
             }
             DriverCommand::AddToken { token, scopes, reply } => {
                 // The token applies only to later writes, so send the accumulated records first.
@@ -361,10 +356,11 @@ impl ClientDriver {
     fn register_subscription(
         &mut self,
         key: LocalSubscriptionId,
-        subscription_state: ActiveSubscription,
+        sink: SubscriptionSink,
         reply: ReplySender<LocalSubscriptionId>,
     ) {
-        self.subscriptions.insert(key, subscription_state);
+        let read_ahead = Arc::new(ReadAhead::new(self.read_ahead_budget.clone()));
+        self.subscriptions.insert(key, ActiveSubscription { read_ahead, sink });
         if reply.send(key).is_err() {
             self.on_handle_dropped(&DroppedHandle::Tail(key));
         }
@@ -415,6 +411,11 @@ impl ClientDriver {
                 let Some(link) = self.link_if_current(broker, link) else { return };
                 link.subscription_tasks.remove(&id);
                 self.core.handle_stream_closed(now, broker, id);
+            }
+            ConnectionEvent::StreamResumable { broker, connection_id: link, id } => {
+                if self.link_if_current(broker, link).is_some() {
+                    self.core.resume_subscription(now, id);
+                }
             }
             ConnectionEvent::PartialResponse { broker } => self.core.handle_partial_response(now, broker),
             ConnectionEvent::Members(members) => self.core.handle_member_list(now, &members),
@@ -630,39 +631,31 @@ impl ClientDriver {
             }
         };
 
-        let subscription_state =
-            self.core.subscription_for_stream(id).and_then(|key| self.subscriptions.get(&key));
-        let Some(delivery_permits) =
-            subscription_state.map(|subscription_state| Arc::clone(&subscription_state.delivery_permits))
-        else {
-            return;
-        };
+        let subscription = self.core.subscription_for_stream(id).and_then(|key| self.subscriptions.get(&key));
+        let Some(ActiveSubscription { read_ahead, .. }) = subscription else { return };
         let Some(link) = self.links.get_mut(&broker) else { return };
         let Some(handle) = &link.handle else { return };
 
-        let source = handle.subscription_stream_source();
-        let events = self.events_tx.clone();
         let task = SubscriptionTask {
             broker,
             connection_id: link.connection_id,
             id,
-            subscribe_frame: frame,
-            source,
-            delivery_permits,
-            events,
+            read_ahead: Arc::clone(read_ahead),
+            events: self.events_tx.clone(),
         };
-        link.subscription_tasks.insert(id, self.config.spawn(task.run()).abort_handle());
+        let task = self.config.spawn(task.run(handle.subscription_stream_source(), frame));
+        link.subscription_tasks.insert(id, task.abort_handle());
     }
 
     /// Dispatches the client core's events to their receivers. The flow-control `permit` is moved into the tail or
     /// watch delivery, if there is one.
-    fn dispatch_events(&mut self, permit: &mut Option<OwnedSemaphorePermit>) {
+    fn dispatch_events(&mut self, permit: &mut Option<DeliveryPermit>) {
         while let Some(event) = self.core.poll_event() {
             self.dispatch_event(event, permit);
         }
     }
 
-    fn dispatch_event(&mut self, event: ClientCoreEvent, permit: &mut Option<OwnedSemaphorePermit>) {
+    fn dispatch_event(&mut self, event: ClientCoreEvent, permit: &mut Option<DeliveryPermit>) {
         let link_error = || self.health.borrow().most_serious_link_error();
         match event {
             ClientCoreEvent::Connected { broker } => {

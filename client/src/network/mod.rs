@@ -4,6 +4,7 @@
 //! |---|---|
 //! | `io_driver.rs`, `driver_commands.rs` | the client's background task, and the commands that handles send to it |
 //! | `connection.rs`, `connection_error.rs` | a QUIC connection, and its errors |
+//! | `subscription_task.rs`, `read_ahead.rs` | the stream of a tail or watch, and the limits on its unread deliveries |
 //! | `connector.rs`, `path_history.rs` | the choice between the direct path and relays |
 //! | `silent_path.rs` | replaces a connection whose packets no longer arrive |
 //! | `attempt_errors.rs` | why all paths have failed |
@@ -22,7 +23,9 @@ pub(crate) mod dev_cluster_mismatch;
 pub(crate) mod driver_commands;
 pub(crate) mod io_driver;
 pub(crate) mod path_history;
+pub(crate) mod read_ahead;
 mod silent_path;
+mod subscription_task;
 #[cfg(feature = "test-transport")]
 #[doc(hidden)]
 pub mod test_transport;

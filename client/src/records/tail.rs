@@ -10,15 +10,14 @@ use std::{
 };
 
 use futures_util::{FutureExt as _, Stream};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
+use tokio::sync::{OwnedSemaphorePermit, mpsc};
 
 use crate::{
     client::Client,
     core::{LocalSubscriptionId, SubscriptionFailure},
     error::{CallError, TailError},
-    network::driver_commands::{
-        DELIVERIES_MAX, DriverCommand, DroppedHandle, SubscriptionSink, TailDelivery,
-    },
+    network::driver_commands::{DriverCommand, DroppedHandle, SubscriptionSink, TailDelivery},
+    network::read_ahead::DeliveryPermit,
     protocol::{Offset, ProducerId, RecordFilter},
     records::{tail_batch::TailBatch, tail_record::TailRecord},
 };
@@ -51,7 +50,7 @@ pub struct Tail {
     deliveries: mpsc::UnboundedReceiver<Result<TailDelivery, TailError>>,
     buffered_batches: VecDeque<TailBatch>,
     /// The flow-control permit for the delivery in `buffered_batches`.
-    backpressure_permit: Option<OwnedSemaphorePermit>,
+    backpressure_permit: Option<DeliveryPermit>,
     /// The batch that `buffered_records` belong to.
     current_batch: Option<TailBatch>,
     buffered_records: VecDeque<TailRecord>,
@@ -108,11 +107,10 @@ impl Client {
     /// [`TailError::Closed`] if the client is closed.
     pub async fn tail_filtered(&self, from: Offset, filter: RecordFilter) -> Result<Tail, TailError> {
         let stream = self.reserve_subscription()?;
-        let permits = Arc::new(Semaphore::new(DELIVERIES_MAX));
         let (sender, deliveries) = mpsc::unbounded_channel();
         let follower = SubscriptionSink::Log(sender);
         let sent = filter.clone();
-        let command = |reply| DriverCommand::Tail { from, filter: sent, permits, sink: follower, reply };
+        let command = |reply| DriverCommand::Tail { from, filter: sent, sink: follower, reply };
         let subscription = self.send_command(command).await.ok_or(TailError::Closed)?;
         Ok(Tail {
             subscription,
