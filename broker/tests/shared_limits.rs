@@ -119,6 +119,7 @@ const OTHER_TESTS: &[(&str, &str, &str)] = &[
         "busy_clients_displace_only_the_records_of_the_busiest",
     ),
     ("CONNECTIONS_MAX", "tools/tests/gateway/shared_limits.rs", "one_user_cannot_take_all_connections"),
+    ("OPEN_REQUESTS_MAX", "tools/gateway/src/server/open_requests.rs", "one_user_cannot_take_all_requests"),
     ("FEEDS_MAX", "tools/tests/gateway/shared_limits.rs", "one_user_cannot_take_all_filters_of_the_web_ui"),
     (
         "GROUPS_BYTES_MAX",

@@ -14,7 +14,7 @@ use crate::{
     log::{self, LogApi},
     server::{
         Connection, Protocol, auth::ConnectionAuth, error_response::HttpError, http_connection,
-        per_principal_clients::AuthenticatedUser, state::GatewayState,
+        per_principal_clients::AuthenticatedUser, shared_limit::SharedLimit, state::GatewayState,
     },
     web_ui::{self, WebUi},
 };
@@ -26,6 +26,7 @@ pub(crate) struct Dispatcher {
     pub(crate) etcd: EtcdApi,
     pub(crate) log: LogApi,
     pub(crate) ui: WebUi,
+    pub(crate) request_limit: Arc<SharedLimit>,
     /// Whether the log and id sequences are served.
     pub(crate) serves_http: bool,
     pub(crate) serves_web_ui: bool,
@@ -35,7 +36,7 @@ impl Protocol for Dispatcher {
     fn serve(self: Arc<Self>, connection: Connection) -> BoxFuture<'static, ()> {
         Box::pin(async move {
             let handler = |peer, request| Arc::clone(&self).handle(peer, request);
-            http_connection::serve(connection, &self.gateway.auth, handler).await;
+            http_connection::serve(connection, &self.gateway.auth, &self.request_limit, handler).await;
         })
     }
 

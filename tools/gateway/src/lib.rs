@@ -217,6 +217,7 @@ async fn serve(args: GatewayArgs, global: &GlobalArgs) -> Result<(), CliError> {
     if !global.request_timeout.is_explicit() {
         config.request_timeout = REQUEST_TIMEOUT;
     }
+    config.read_ahead_bytes = Some(server::watch_limit::READ_AHEAD_BYTES_MAX);
     let scheme = if tls.is_some() { "https" } else { "http" };
     // `sequor dev` waits for the last HTTP address, so this one is bound first.
     let kafka_listener =
@@ -274,6 +275,7 @@ async fn serve(args: GatewayArgs, global: &GlobalArgs) -> Result<(), CliError> {
         etcd: EtcdApi::start(client.clone(), timeline, url.clone(), args.etcd).await,
         log: LogApi::new(timeline, args.long_poll),
         ui: WebUi::new(args.dev, tls.is_some()),
+        request_limit: server::open_requests::shared_request_limit(),
         serves_http: !args.no_http,
         serves_web_ui: !args.no_web_ui,
     });

@@ -380,6 +380,25 @@ async fn locks_and_watches_survive_leader_and_gateway_failures() {
 }
 
 #[test]
+async fn observer_gets_each_leader_and_each_of_its_values() {
+    let (_cluster, _gateway, etcd, client) = start(1).await;
+    etcd.put("e/1", "first").await;
+    let mut observer = etcd.stream("election/observe", &json!({ "name": to_base64("e") }).to_string()).await;
+    assert_eq!(from_base64(&observer.next().await["kv"]["value"]), "first");
+
+    for (key, value) in [("e/2", "waiting"), ("e/1", "proclaimed"), ("e/2", "second")] {
+        etcd.put(key, value).await;
+    }
+    for key in ["e/1", "e/2"] {
+        client.kv().delete(KeyRange::one(key)).await.unwrap();
+    }
+    etcd.put("e/0", "third").await;
+    for value in ["proclaimed", "second", "third"] {
+        assert_eq!(from_base64(&observer.next().await["kv"]["value"]), value);
+    }
+}
+
+#[test]
 async fn watch_limit_rejects_only_requests_that_need_a_new_watch() {
     let cluster = Cluster::start(1).await.unwrap();
     let gateway = Gateway::start_with_args(&cluster, &["--max-watches", "2"]);

@@ -102,6 +102,14 @@ impl Gateway {
         kill_process(Pid::from_child(&self.process), signal).unwrap();
     }
 
+    /// Returns the most memory that the process has had, in MiB.
+    #[cfg(target_os = "linux")]
+    pub(crate) fn peak_memory_mib(&self) -> u64 {
+        let status = std::fs::read_to_string(format!("/proc/{}/status", self.process.id())).unwrap();
+        let kib = status.split_whitespace().skip_while(|word| *word != "VmHWM:").nth(1).unwrap();
+        kib.parse::<u64>().unwrap() >> 10
+    }
+
     pub(crate) fn kill(&mut self) {
         self.process.kill().unwrap();
         self.process.wait().unwrap();

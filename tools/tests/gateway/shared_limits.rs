@@ -6,7 +6,10 @@ use axum::{
     body::Body,
     http::{Request, request::Builder},
 };
-use futures_util::{FutureExt as _, StreamExt as _, stream::FuturesUnordered};
+use futures_util::{
+    FutureExt as _, StreamExt as _,
+    stream::{self, FuturesUnordered},
+};
 use http_body_util::BodyExt as _;
 use hyper::{
     body::Incoming,
@@ -21,7 +24,7 @@ use tokio::{io::AsyncWriteExt as _, net::TcpStream, time::timeout};
 
 use crate::gateway::{
     access_control::{rules, start_with_tokens},
-    etcd::{Etcd, to_base64},
+    etcd::{Etcd, number, to_base64},
     gateway_harness::{Gateway, Http, create_topic, producer_append},
     kafka::test_client::{KAFKA_LISTEN, KafkaClient, to_str_bytes},
 };
@@ -159,7 +162,9 @@ async fn connect_with_small_window(gateway: &Gateway) -> SendRequest<Body> {
 
 /// Reads the start of a large response, and returns the unread rest.
 async fn start_reading(mut connection: SendRequest<Body>, request: Request<Body>) -> Incoming {
-    let mut body = connection.send_request(request).await.unwrap().into_body();
+    let response = connection.send_request(request).await.unwrap();
+    assert_eq!(response.status(), 200);
+    let mut body = response.into_body();
     let mut received = 0;
     while received < 512 {
         received += body.frame().await.unwrap().unwrap().into_data().unwrap().len();
@@ -198,9 +203,10 @@ async fn assert_unread_responses_delay_only_their_user(path: &str, message: Opti
     };
     let shop = connect_with_small_window(&gateway).await;
     let scenario = async {
-        let mut started: FuturesUnordered<_> =
-            (0..FITTING + 5).map(|_| tokio::spawn(start_reading(shop.clone(), request(SHOP)))).collect();
-        let mut unread: Vec<_> = started.by_ref().take(FITTING - 5).collect().await;
+        let start = || tokio::spawn(start_reading(shop.clone(), request(SHOP)));
+        // A read of the web UI has a timeout, which includes its wait for the CPU.
+        let mut unread: Vec<_> = stream::repeat_with(start).take(FITTING - 5).buffered(4).collect().await;
+        let mut started: FuturesUnordered<_> = std::iter::repeat_with(start).take(10).collect();
         // The gateway closes a connection that has not authenticated in time, so this one is opened late.
         let ops = connect_with_small_window(&gateway).await;
         for _ in 0..20 {
@@ -241,4 +247,48 @@ async fn unread_watches_delay_only_their_user() {
 #[test]
 async fn unread_values_of_the_web_ui_delay_only_their_user() {
     assert_unread_responses_delay_only_their_user("/page/value?key=YQ&revision=REVISION", None).await;
+}
+
+#[cfg(target_os = "linux")]
+#[test]
+async fn unread_watches_of_a_long_history_take_limited_memory() {
+    use crate::gateway::etcd::broker_counters;
+
+    let cluster = Cluster::start(1).await.unwrap();
+    let (gateway, _, admin) = &start_with_tokens(&cluster, TOKENS, &[]).await;
+    for user in ["shop", "ops"] {
+        admin.acls().grant(user, &rules("write keys:")).await.unwrap();
+    }
+    for _ in 0..10 {
+        admin.kv().put("a", vec![0; VALUE_BYTES]).await.unwrap();
+    }
+    let from_revision_1 = json!({ "key": to_base64("a"), "start_revision": 1 });
+
+    // These watches have 2 GB of events.
+    let mut shop = connect_with_small_window(gateway).await;
+    let mut unread = Vec::new();
+    for _ in 0..300 {
+        let body = json!({ "create_request": from_revision_1 }).to_string();
+        let request = get(gateway, "/v3/watch", SHOP).method("POST").body(body.into()).unwrap();
+        unread.push(shop.send_request(request).await.unwrap());
+    }
+    let mut datagrams = 0;
+    while std::mem::replace(&mut datagrams, broker_counters(&cluster).datagrams_sent) + 100 < datagrams {
+        tokio::time::sleep(Duration::from_secs(1)).await;
+    }
+    assert!(gateway.peak_memory_mib() < 1536, "{} MiB", gateway.peak_memory_mib());
+
+    let assert_all_events = async |token| {
+        let mut watch = Etcd { token, ..Etcd::for_gateway(gateway) }.watch(from_revision_1.clone()).await;
+        let mut versions = Vec::new();
+        while versions.len() < 10 {
+            let events = watch.next_line().await["events"].take();
+            versions
+                .extend(events.as_array().into_iter().flatten().map(|event| number(&event["kv"]["version"])));
+        }
+        assert_eq!(versions, Vec::from_iter(1..=10));
+    };
+    assert_all_events(OPS).await;
+    drop(unread);
+    assert_all_events(SHOP).await;
 }

@@ -3,13 +3,12 @@
 //! etcd's Go client implements the same algorithm on the client side, so its locks and the locks of these services are
 //! mutually exclusive. `sequor lock` uses different keys.
 
-use std::collections::BTreeMap;
-
 use bytes::Bytes;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use prost::Message as _;
 use sequor_client::{
     Compare, CompareOp, KeyRange, Op, Transaction, WatchEvent, WatchQuery, Watcher,
-    protocol::{self, Revision},
+    protocol::{KeyChange, Revision},
 };
 use tokio::sync::OwnedSemaphorePermit;
 use tonic::{Code, Status};
@@ -20,13 +19,14 @@ use super::{
     errors::{Result, StatusResultExt as _},
     lease,
     messages::{
-        CampaignResponse, DeleteRangeRequest, Header, HeaderResponse, LeaderKey, LeaderResponse,
+        CampaignResponse, DeleteRangeRequest, Header, HeaderResponse, KeyValue, LeaderKey, LeaderResponse,
         LeaseGrantRequest, LockResponse, ProclaimRequest, PutRequest, QueueRequest, RangeRequest,
         RangeResponse, UnlockRequest,
     },
     range::{self, ASCEND, CREATE, DESCEND, to_etcd_key_value},
     txn::{self, EtcdOp},
 };
+use crate::server::response_memory::Reservation;
 
 /// TTL in seconds of the lease that is granted if the request names none. This lease is never renewed.
 const DEFAULT_LEASE_TTL_S: i64 = 60;
@@ -216,19 +216,13 @@ pub(super) async fn leader(ctx: CallContext, request: QueueRequest) -> Result<Le
 pub(super) fn observe(ctx: CallContext, request: QueueRequest) -> EtcdMessageStream<LeaderResponse> {
     let observed = async move {
         let _watch_permit = ctx.watch_limit.acquire()?;
-        let RangeRequest { key, range_end, .. } = queue_head_or_tail_request(&request.name, ASCEND);
-        let watcher = ctx
-            .kv
-            .watch(WatchQuery::new(range::to_key_range(&key, &range_end)).with_snapshot())
-            .await
-            .or_status()?;
         let observer = ElectionObserver {
             ctx,
-            watcher,
+            head_request: queue_head_or_tail_request(&request.name, ASCEND),
+            watcher: None,
             _watch_permit,
-            candidate_keys: BTreeMap::new(),
-            last_change_revision: None,
-            last_sent_revision: Revision(0),
+            has_leader: false,
+            last_sent_revision: 0,
         };
         let next = async |mut observer: ElectionObserver| Ok(Some((observer.next().await?, observer)));
         Ok::<_, Status>(stream::try_unfold(observer, next))
@@ -236,55 +230,74 @@ pub(super) fn observe(ctx: CallContext, request: QueueRequest) -> EtcdMessageStr
     stream::once(observed).try_flatten().boxed()
 }
 
+/// Follows an election as etcd does. It keeps no candidates in memory, because one user can have thousands of observers.
 struct ElectionObserver {
     ctx: CallContext,
-    watcher: Watcher,
+    head_request: RangeRequest,
+    /// Watches the leader's key, or the whole queue while it is empty.
+    watcher: Option<Watcher>,
     _watch_permit: OwnedSemaphorePermit,
-    candidate_keys: BTreeMap<Bytes, protocol::KeyValue>,
-    /// The revision of the last change. `None` while a snapshot is being received.
-    last_change_revision: Option<Revision>,
+    has_leader: bool,
     /// The revision of the value that was last sent to the client.
-    last_sent_revision: Revision,
+    last_sent_revision: i64,
 }
 
 impl ElectionObserver {
     async fn next(&mut self) -> Result<LeaderResponse> {
+        let mut memory = Reservation::new(&self.ctx.response_budget);
         loop {
-            let event = self.watcher.recv().await.or_status()?;
-            // The queue is consistent only at revision boundaries.
-            let complete_revision = match &event {
-                WatchEvent::Progress(until) => Some(*until),
-                WatchEvent::Changed(changed) => {
-                    self.last_change_revision.filter(|last| *last < changed.current.modified)
+            let event = match &mut self.watcher {
+                Some(watcher) => watcher.recv().await.or_status()?,
+                None => WatchEvent::Reset,
+            };
+            let (revision, leader) = match event {
+                WatchEvent::Progress(_) => continue,
+                WatchEvent::Changed(KeyChange { current, .. }) if self.has_leader && current.version > 0 => {
+                    (current.modified, Some(to_etcd_key_value(current)))
                 }
-                WatchEvent::Reset => None,
+                WatchEvent::Changed(changed) => {
+                    self.find_leader(Some(changed.current.modified), &mut memory).await?
+                }
+                WatchEvent::Reset => self.find_leader(None, &mut memory).await?,
             };
 
-            let first = self.candidate_keys.values().min_by_key(|item| item.created);
-            let update = complete_revision
-                .zip(first.filter(|first| first.modified != self.last_sent_revision).cloned());
-            match event {
-                WatchEvent::Reset => {
-                    self.candidate_keys.clear();
-                    self.last_change_revision = None;
-                }
-                WatchEvent::Progress(until) => self.last_change_revision = Some(until),
-                WatchEvent::Changed(changed) => {
-                    self.last_change_revision = self.last_change_revision.map(|_| changed.current.modified);
-                    match changed.current.version {
-                        0 => self.candidate_keys.remove(&changed.current.key),
-                        _ => self.candidate_keys.insert(changed.current.key.clone(), changed.current),
-                    };
-                }
+            if let Some(leader) = leader.filter(|leader| leader.mod_revision != self.last_sent_revision) {
+                self.last_sent_revision = leader.mod_revision;
+                memory.grow(leader.encoded_len()).await;
+                memory.shrink(leader.encoded_len());
+                self.ctx.meter.add_reservation(memory);
+                return Ok(LeaderResponse { header: self.ctx.response_header(revision), kv: Some(leader) });
             }
-
-            if let Some((revision, leader)) = update {
-                self.last_sent_revision = leader.modified;
-                return Ok(LeaderResponse {
-                    header: self.ctx.response_header(revision),
-                    kv: Some(to_etcd_key_value(leader)),
-                });
-            }
+            memory.shrink(0);
         }
+    }
+
+    /// Reads the leader at a revision, or else at the latest one, and watches for the next change.
+    async fn find_leader(
+        &mut self,
+        mut at: Option<Revision>,
+        memory: &mut Reservation,
+    ) -> Result<(Revision, Option<KeyValue>)> {
+        self.watcher = None;
+        let RangeResponse { header, mut kvs, .. } = loop {
+            let revision = at.map_or(0, |at| at.0.cast_signed());
+            match range::read_range(&self.ctx, RangeRequest { revision, ..self.head_request.clone() }, memory)
+                .await
+            {
+                // The revision has been compacted.
+                Err(status) if status.code() == Code::OutOfRange && at.is_some() => at = None,
+                read => break read?,
+            }
+        };
+        let revision = at.unwrap_or_else(|| Revision(header.unwrap_or_default().revision.cast_unsigned()));
+        let leader = kvs.pop();
+        let keys = match &leader {
+            Some(leader) => KeyRange::One(Bytes::copy_from_slice(&leader.key)),
+            None => range::to_key_range(&self.head_request.key, &self.head_request.range_end),
+        };
+        self.watcher =
+            Some(self.ctx.kv.watch(WatchQuery::new(keys).since(revision.plus(1))).await.or_status()?);
+        self.has_leader = leader.is_some();
+        Ok((revision, leader))
     }
 }

@@ -53,7 +53,6 @@ use self::{
 use crate::server::{
     auth::{Authenticator, ConnectionAuth},
     request_body::{BodyMemory, BodyMeter},
-    response_memory::Reservation,
     state::{GatewayState, PerUser},
     watch_limit::WatchLimit,
 };
@@ -320,24 +319,6 @@ impl CallContext {
         Ok(self.response_header(self.kv.revision().await.or_status()?.0))
     }
 
-    /// Delays each response of a stream until the user has memory for it. A response below 1 KiB never waits.
-    fn with_backpressure<A: EtcdMessage>(&self, responses: EtcdMessageStream<A>) -> EtcdMessageStream<A> {
-        let ctx = self.clone();
-        let reserve = move |response: A| {
-            let bytes = response.encoded_len();
-            let memory =
-                (bytes >= 1 << 10).then(|| (Reservation::new(&ctx.response_budget), ctx.meter.clone()));
-            async move {
-                if let Some((mut memory, meter)) = memory {
-                    memory.grow(bytes).await;
-                    meter.add_reservation(memory);
-                }
-                Ok(response)
-            }
-        };
-        responses.and_then(reserve).boxed()
-    }
-
     /// Completes once the cluster has had no leader for `LEADERLESS_TIMEOUT`. Never completes unless the call requires
     /// a leader.
     fn wait_until_leaderless(&self) -> impl Future<Output = Status> + use<> {
@@ -383,12 +364,7 @@ impl AuthenticatedCall {
             "Election/Proclaim" => return self.serve_unary_write(lock_and_election::proclaim).await,
             "Election/Resign" => return self.serve_unary_write(lock_and_election::resign).await,
             "Election/Leader" => return self.serve_unary(lock_and_election::leader).await,
-            "Election/Observe" => {
-                let observe = |ctx: CallContext, request| {
-                    ctx.with_backpressure(lock_and_election::observe(ctx.clone(), request))
-                };
-                return self.serve_server_stream(observe).await;
-            }
+            "Election/Observe" => return self.serve_server_stream(lock_and_election::observe).await,
             "Cluster/MemberList" => return self.serve_unary(cluster::list_members).await,
             "Maintenance/Status" => return self.serve_unary(cluster::status).await,
             "Maintenance/Alarm" => return self.serve_unary(cluster::alarms).await,

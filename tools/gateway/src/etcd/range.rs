@@ -206,7 +206,8 @@ pub(super) async fn range(ctx: CallContext, request: RangeRequest) -> Result<Ran
     read_range(&ctx, request, &mut Reservation::new(&ctx.response_budget)).await
 }
 
-async fn read_range(
+/// Reads a range, and leaves `memory` reserved for it.
+pub(super) async fn read_range(
     ctx: &CallContext,
     request: RangeRequest,
     memory: &mut Reservation,

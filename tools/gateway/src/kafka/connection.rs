@@ -9,6 +9,7 @@
 
 use std::{
     net::IpAddr,
+    pin::pin,
     sync::Arc,
     time::{Duration, Instant},
 };
@@ -31,7 +32,7 @@ use super::{
     user::{Permissions, User},
     wire::request::{self, ProtocolError, Request},
 };
-use crate::server::auth::ConnectionAuth;
+use crate::server::{auth::ConnectionAuth, response_memory::Reservation};
 
 /// Maximum size of a request in bytes.
 const REQUEST_BYTES_MAX: usize = 32 << 20;
@@ -45,6 +46,8 @@ const IN_FLIGHT_MAX: u32 = 128;
 const AUTH_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time that a client has to send the rest of a request, or to receive a response.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(120);
+/// After this time, an unsent response other than that of a fetch counts against its user's memory for responses.
+const UNCOUNTED_RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Idle timeout of a connection. Kafka's default is the same, and its clients close idle connections earlier.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
 
@@ -101,7 +104,13 @@ pub(super) struct Connection {
 }
 
 /// A request in the queue, with the resources that it holds until its response is sent.
-type QueuedRequest<'a> = (PendingResponse<'a>, SemaphorePermit<'a>, OwnedSemaphorePermit);
+struct QueuedRequest<'a> {
+    response: PendingResponse<'a>,
+    /// A fetch reserves the memory for its response before it reads.
+    is_fetch: bool,
+    slot: SemaphorePermit<'a>,
+    memory: OwnedSemaphorePermit,
+}
 
 /// Serves a Kafka client until its connection ends.
 pub(super) async fn serve_connection(
@@ -197,14 +206,16 @@ impl Connection {
             let memory =
                 Arc::clone(&self.user.request_memory_budget).acquire_many_owned((length >> 10) as u32).await;
             drop(receiving);
-            let response = match request::decode(frame)? {
-                (header, Some(Request::Produce(request))) => {
+            let (header, request) = request::decode(frame)?;
+            let is_fetch = matches!(request, Some(Request::Fetch(_)));
+            let response = match request {
+                Some(Request::Produce(request)) => {
                     produce::submit_produce_request(self, header, request).await
                 }
-                (header, request) => Box::pin(dispatch::handle_request(self, header, request)),
+                request => Box::pin(dispatch::handle_request(self, header, request)),
             };
-            let _writer_has_failed =
-                queue.send((response, slot, memory.expect("the semaphore is never closed")));
+            let memory = memory.expect("the semaphore is never closed");
+            let _writer_has_failed = queue.send(QueuedRequest { response, is_fetch, slot, memory });
         }
     }
 
@@ -220,15 +231,33 @@ impl Connection {
                 next = queue.recv() => next,
                 never = FetchSession::close_cursors_when_idle(&self.fetch_session) => match never {},
             };
-            let Some((response, _slot, memory)) = next else { return Ok(()) };
+            let Some(QueuedRequest { response, is_fetch, slot: _slot, memory }) = next else { return Ok(()) };
             let response = response.await?;
             drop(memory);
             if is_writable && !response.is_empty() {
-                let sent = timeout(TRANSFER_TIMEOUT, try_send_response(&mut socket, &response)).await;
-                is_writable =
-                    sent.map_err(|_| ProtocolError::Failed("it does not read its responses".into()))?;
+                is_writable = self.send_response(&mut socket, &response, is_fetch).await?;
             }
         }
+    }
+
+    /// Returns whether the response was sent. Fails if the client is too slow, or if its user has no memory left for
+    /// the unread response: waiting for memory would not free any.
+    async fn send_response(
+        &self,
+        socket: &mut (impl AsyncWrite + Unpin),
+        response: &[u8],
+        is_reserved: bool,
+    ) -> Result<bool, ProtocolError> {
+        let mut sending = pin!(try_send_response(socket, response));
+        if let Ok(is_sent) = timeout(UNCOUNTED_RESPONSE_TIMEOUT, sending.as_mut()).await {
+            return Ok(is_sent);
+        }
+        let unread = || ProtocolError::Failed("it does not read its responses".into());
+        let mut memory = Reservation::new(&self.user.response_budget);
+        if !is_reserved && !memory.try_grow(response.len()) {
+            return Err(unread());
+        }
+        timeout(TRANSFER_TIMEOUT, sending).await.map_err(|_| unread())
     }
 }
 

@@ -39,7 +39,7 @@ pub(super) struct User {
     pub(super) receive_budget: Semaphore,
     /// One permit for each large request that is being received.
     pub(super) large_request_permits: Semaphore,
-    /// The memory budget for fetch responses.
+    /// The memory budget for unread responses.
     pub(super) response_budget: BodyMemory,
     /// Counts the tails that wait for new records.
     pub(super) watch_limit: WatchLimit,

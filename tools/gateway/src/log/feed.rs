@@ -7,10 +7,14 @@ use std::{
     collections::{HashMap, VecDeque},
     convert::Infallible,
     sync::{Arc, Mutex, PoisonError, Weak},
+    time::Duration,
 };
 
 use sequor_client::Client;
-use tokio::sync::watch;
+use tokio::{
+    sync::watch,
+    time::{Instant, timeout_at},
+};
 
 use super::{page::Page, source::Source};
 use crate::server::{error_response::HttpError, state::User};
@@ -19,6 +23,8 @@ use crate::server::{error_response::HttpError, state::User};
 const PAGES_MAX: usize = 1024;
 /// Maximum total size in bytes of the pages in a feed's buffer, unless it has only one.
 const BUFFER_BYTES_MAX: usize = 2 << 20;
+/// At this interval, a feed drops the pages that it already had the previous time. A user can have thousands of feeds.
+const EXPIRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The feeds of one user. A feed ends when its last subscription is dropped, or when its tail fails.
 #[derive(Debug, Default)]
@@ -71,8 +77,24 @@ async fn tail_into_feed(
     feed: &watch::Sender<FeedBuffer>,
 ) -> Result<Infallible, HttpError> {
     let mut tail = source.open_tail(client, position).await?;
+    let mut next_expiry = Instant::now();
+    let mut expired_before = position;
     loop {
-        let batch = tail.next_raw_batch().await?;
+        if Instant::now() >= next_expiry {
+            next_expiry = Instant::now() + EXPIRY_INTERVAL;
+            // No reader waits for this change.
+            feed.send_if_modified(|buffer| {
+                buffer.drop_pages_before(expired_before);
+                expired_before = buffer.end_position;
+                false
+            });
+        }
+        let has_pages = !feed.borrow().pages.is_empty();
+        let next = tail.next_raw_batch();
+        let Ok(batch) = (if has_pages { timeout_at(next_expiry, next).await } else { Ok(next.await) }) else {
+            continue;
+        };
+        let batch = batch?;
         let page =
             Page::new(batch.first_offset.0..batch.end_offset().0, &source.encode_json_messages(&batch)?);
         feed.send_modify(|buffer| buffer.push(page));
@@ -103,6 +125,12 @@ struct FeedBuffer {
 }
 
 impl FeedBuffer {
+    fn drop_pages_before(&mut self, position: u64) {
+        while let Some(oldest) = self.pages.pop_front_if(|page| page.offsets.start < position) {
+            self.buffered_bytes -= oldest.json.len();
+        }
+    }
+
     fn push(&mut self, page: Page) {
         self.buffered_bytes += page.json.len();
         while (self.pages.len() >= PAGES_MAX || self.buffered_bytes > BUFFER_BYTES_MAX)

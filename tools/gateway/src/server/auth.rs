@@ -30,7 +30,7 @@ use super::{
     connection_table::ConnectionOwner,
     error_response::{HttpError, MissingPermission},
     per_principal_clients::AuthenticatedUser,
-    shared_limit::ShareExceeded,
+    shared_limit::{Owner, ShareExceeded},
 };
 
 /// Maximum total size of a request's headers, in bytes.
@@ -105,6 +105,11 @@ impl ConnectionAuth {
     /// Fails if the connection has no user yet, and this one has its whole share of the connections.
     pub(crate) fn admit(&self, user: &AuthenticatedUser) -> Result<(), ShareExceeded> {
         self.owner.as_ref().map_or(Ok(()), |owner| owner.assign(user))
+    }
+
+    /// Returns the user whose shares the connection counts against.
+    pub(super) fn owner(&self) -> Owner {
+        self.owner.as_ref()?.user()
     }
 
     /// Returns whether the client was admitted, or does not have to authenticate.

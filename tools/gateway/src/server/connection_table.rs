@@ -13,7 +13,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 
 use super::{
     per_principal_clients::AuthenticatedUser,
-    shared_limit::{ShareExceeded, SharePermit, SharedLimit},
+    shared_limit::{Owner, ShareExceeded, SharePermit, SharedLimit},
 };
 
 /// The connections without a user, oldest first. A message to one closes it.
@@ -98,6 +98,11 @@ impl Drop for Admission {
 impl ConnectionOwner {
     pub(super) fn is_assigned(&self) -> bool {
         self.permit.get().is_some()
+    }
+
+    /// Returns the connection's user. The connections without one have a common name.
+    pub(super) fn user(&self) -> Owner {
+        self.permit.get().map_or_else(|| Some("".into()), |permit| permit.owner().clone())
     }
 
     /// Counts the connection against this user's share, unless it already has a user.

@@ -1,9 +1,8 @@
 //! Serves HTTP/1 and HTTP/2 on one connection.
 
-use std::{convert::Infallible, future::pending, pin::pin, time::Duration};
+use std::{convert::Infallible, future::pending, pin::pin, sync::Arc, time::Duration};
 
-use axum::{body::Body, extract::Request, response::Response};
-use futures_util::FutureExt as _;
+use axum::{body::Body, extract::Request, http::StatusCode, response::Response};
 use hyper::{body::Incoming, service::service_fn};
 use hyper_util::{
     rt::{TokioExecutor, TokioIo, TokioTimer},
@@ -14,6 +13,9 @@ use tokio::time::sleep;
 use super::{
     Connection,
     auth::{Authenticator, ConnectionAuth},
+    open_requests::OpenRequests,
+    response::ResponseBuilder,
+    shared_limit::{ShareExceeded, SharedLimit},
     watch_limit::WATCHES_MAX,
 };
 
@@ -42,10 +44,19 @@ const SEND_BUFFER_BYTES: usize = 16 << 10;
 pub(crate) async fn serve<F: Future<Output = Response> + Send + 'static>(
     Connection { socket, auth: peer, shutdown_rx: mut stopping, .. }: Connection,
     auth: &Authenticator,
+    request_limit: &Arc<SharedLimit>,
     handler: impl Fn(ConnectionAuth, Request) -> F + Send + Sync,
 ) {
+    let requests = OpenRequests::new(Arc::clone(request_limit));
     let service = service_fn(|request: Request<Incoming>| {
-        handler(peer.clone(), request.map(Body::new)).map(Ok::<_, Infallible>)
+        let admitted = requests.admit(|| peer.owner());
+        let started = admitted.map(|permit| (permit, handler(peer.clone(), request.map(Body::new))));
+        async move {
+            Ok::<_, Infallible>(match started {
+                Ok((permit, response)) => response.await.map(|body| permit.attach(body)),
+                Err(full) => too_many_requests_response(&full),
+            })
+        }
     });
     let server = http_server_builder();
     let mut connection = pin!(server.serve_connection(TokioIo::new(socket), service));
@@ -64,6 +75,14 @@ pub(crate) async fn serve<F: Future<Output = Response> + Send + 'static>(
         () = revocation => {}
         () = wait_for_auth_timeout(&peer, DRAIN_TIMEOUT) => {}
     }
+}
+
+/// Returns a 503 response without a body, which would stay in memory while it is unread. gRPC clients report it as
+/// `Unavailable`.
+fn too_many_requests_response(full: &ShareExceeded) -> Response {
+    let text = format!("{full}: close some streams, or use another gateway");
+    let response = ResponseBuilder::new(StatusCode::SERVICE_UNAVAILABLE).with_header("retry-after", 1);
+    response.with_header("grpc-message", text.escape_default()).build(Body::empty())
 }
 
 /// Completes after `time`, unless the client has authenticated by then.

@@ -7,6 +7,7 @@ pub(crate) mod certificate_expiry;
 mod connection_table;
 pub(crate) mod error_response;
 pub(crate) mod http_connection;
+pub(crate) mod open_requests;
 pub(crate) mod per_principal_clients;
 pub(crate) mod registry;
 pub(crate) mod request_body;

@@ -9,7 +9,7 @@ use sequor_client::protocol::limits::principal_share;
 use thiserror::Error;
 
 /// The name of a user, or `None` for the gateway itself, whose share is the whole limit.
-type Owner = Option<Arc<str>>;
+pub(super) type Owner = Option<Arc<str>>;
 
 /// Counts how much of a resource each user holds.
 #[derive(Debug)]
@@ -74,6 +74,10 @@ impl SharedLimit {
 }
 
 impl SharePermit {
+    pub(super) fn owner(&self) -> &Owner {
+        &self.owner
+    }
+
     /// Changes the amount.
     ///
     /// # Errors

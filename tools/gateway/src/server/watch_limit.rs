@@ -19,6 +19,8 @@ pub(crate) const WATCHES_MAX: u16 = 15_000;
 pub(crate) const LOG_READS_MAX: usize = 512;
 /// Maximum number of feeds that etcd watches share, per connection: once without and once with previous values.
 pub(crate) const FEEDS_MAX: usize = 48;
+/// Maximum size in bytes of what the subscriptions of a connection have read ahead for their clients.
+pub(crate) const READ_AHEAD_BYTES_MAX: usize = 256 << 20;
 /// Subscriptions that remain for the web UI (two for each of its 256 filters), and for the gateway's background tasks.
 const RESERVED_SUBSCRIPTIONS: usize = 768;
 

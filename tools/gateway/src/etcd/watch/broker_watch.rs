@@ -24,6 +24,11 @@ pub(super) struct EventBatch {
 }
 
 impl EventBatch {
+    /// Returns the size of the events in memory.
+    pub(super) fn bytes(&self) -> usize {
+        self.events.iter().map(|event| event.bytes()).sum()
+    }
+
     /// Removes and returns the events up to `complete_up_to`.
     pub(super) fn take_until(&mut self, complete_up_to: Revision) -> Self {
         let later =
@@ -38,6 +43,9 @@ pub(super) trait EventExt {
 
     fn revision(&self) -> Revision;
 
+    /// Returns the size of the event in memory.
+    fn bytes(&self) -> usize;
+
     /// Returns whether the key existed before the event, but the event has no previous value.
     fn lacks_previous(&self) -> bool;
 }
@@ -49,6 +57,10 @@ impl EventExt for Event {
 
     fn revision(&self) -> Revision {
         Revision(self.kv.as_ref().map_or(0, |kv| kv.mod_revision.cast_unsigned()))
+    }
+
+    fn bytes(&self) -> usize {
+        size_of::<Self>() + self.encoded_len()
     }
 
     fn lacks_previous(&self) -> bool {

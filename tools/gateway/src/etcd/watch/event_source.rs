@@ -4,14 +4,17 @@
 //! its own on the brokers, while the feed queues the later events. A watch that is detached from its feed, for example
 //! because its client is slow, subscribes and catches up again.
 
+use std::sync::Arc;
+
 use sequor_client::{
     KeyRange,
     protocol::{Revision, Rpc as _, WatchQuery},
 };
-use tokio::sync::watch;
+use tokio::sync::{Semaphore, watch};
 
 use super::{
-    broker_watch::{BrokerWatch, EventBatch, EventExt as _},
+    broker_watch::{EventBatch, EventExt as _},
+    catch_up::CatchUp,
     feed_registry::Delivery,
     shared_watches::FeedSubscription,
 };
@@ -33,7 +36,9 @@ pub(super) struct EventSource {
     keys: KeyRange,
     wants_previous_values: bool,
     feed: FeedState,
-    catch_up: Option<Box<BrokerWatch>>,
+    catch_up: Option<CatchUp>,
+    /// Limits the watches of the stream that catch up.
+    stream_turns: Arc<Semaphore>,
     /// Whether the watch has been detached from a feed.
     was_detached_from_feed: bool,
     /// All events up to this revision have been read.
@@ -51,6 +56,7 @@ impl EventSource {
         from: Option<Revision>,
         wants_previous_values: bool,
         awaited_revision: watch::Receiver<Revision>,
+        stream_turns: Arc<Semaphore>,
     ) -> Result<(Self, Revision)> {
         WatchQuery::new(keys.clone()).check().map_err(|rejection| rejection_to_status(&rejection))?;
         let subscription = FeedSubscription::start(&ctx, &keys, wants_previous_values).await?;
@@ -64,6 +70,7 @@ impl EventSource {
                 wants_previous_values,
                 feed,
                 catch_up: None,
+                stream_turns,
                 was_detached_from_feed: false,
                 last_read_revision,
                 awaited_revision,
@@ -74,6 +81,20 @@ impl EventSource {
 
     pub(super) fn last_read_revision(&self) -> Revision {
         self.last_read_revision
+    }
+
+    /// Returns whether the last batch came from the watch's own watch, so that no other watch shares its memory.
+    pub(super) fn is_catching_up(&self) -> bool {
+        self.catch_up.is_some()
+    }
+
+    /// Makes the next read start after `revision`, which is within the last batch.
+    pub(super) fn rewind_to(&mut self, revision: Revision) {
+        self.last_read_revision = revision;
+        if self.catch_up.take().is_none() {
+            self.feed = FeedState::Detached;
+            self.was_detached_from_feed = true;
+        }
     }
 
     /// Waits for the next events or progress. Returns `None` if the next revision has been compacted.
@@ -121,18 +142,22 @@ impl EventSource {
         // idle feed is up to a second old, and a compaction since then must not cancel a watch that has missed nothing.
         let previous = self.wants_previous_values;
         let replay_from_log = !self.wants_previous_values || self.was_detached_from_feed;
-        let watch = match &mut self.catch_up {
-            Some(watch) => watch,
-            none => {
-                let request = WatchQuery::new(self.keys.clone()).since(self.last_read_revision.plus(1));
-                let request = WatchQuery { previous, replay_from_log, ..request };
-                none.insert(Box::new(BrokerWatch::start(&self.ctx.kv, request).await?))
+        let batch = loop {
+            if let Some(catch_up) = &mut self.catch_up
+                && let Some(read) = catch_up.recv().await
+            {
+                break read?;
             }
+            let permit =
+                Arc::clone(&self.stream_turns).acquire_owned().await.expect("the semaphore is never closed");
+            let query = WatchQuery::new(self.keys.clone()).since(self.last_read_revision.plus(1));
+            let query = WatchQuery { previous, replay_from_log, ..query };
+            self.catch_up = Some(CatchUp::start(self.ctx.clone(), query, permit));
         };
 
         let is_compacted = |batch: &EventBatch| {
             previous && replay_from_log && batch.events.iter().any(|it| it.lacks_previous())
         };
-        Ok(watch.read().await?.filter(|batch| !is_compacted(batch)))
+        Ok(batch.filter(|batch| !is_compacted(batch)))
     }
 }

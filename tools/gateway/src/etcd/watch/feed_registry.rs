@@ -12,7 +12,6 @@ use std::{
 };
 
 use bytes::Bytes;
-use prost::Message as _;
 use sequor_client::{KeyRange, protocol::Revision};
 use tokio::sync::watch;
 use tonic::Status;
@@ -30,6 +29,9 @@ const MERGED_FEEDS_MIN: usize = 16;
 const WATCHED_PREFIXES_MIN: usize = MERGED_FEEDS_MIN / 2;
 /// A subscriber that has this many bytes of events queued is detached instead of receiving another batch.
 const QUEUE_BYTES_MAX: usize = 1 << 20;
+/// Each time the feeds have dispatched this many bytes, the queues that were not taken since the previous time are
+/// dropped. Subscribers share their events, so this limits the memory of all queues to twice as much.
+const QUEUE_EXPIRY_BYTES: usize = 32 << 20;
 
 pub(super) type FeedId = u64;
 pub(super) type SubscriberId = u64;
@@ -56,6 +58,8 @@ struct Subscriber {
     /// The events that the subscriber has not taken. Its feed adds only events after `queued_events.complete_up_to`.
     queued_events: EventBatch,
     queued_bytes: usize,
+    /// Whether the queue has not been taken since the last expiry, and had events then.
+    is_stale: bool,
     /// The error that ended the feed.
     feed_error: Option<Status>,
     waker: Option<Waker>,
@@ -112,6 +116,7 @@ pub(super) struct FeedRegistry {
     feeds: BTreeMap<FeedId, Feed>,
     subscribers: HashMap<SubscriberId, Subscriber>,
     last_allocated_id: u64,
+    dispatched_bytes_since_expiry: usize,
 }
 
 impl FeedRegistry {
@@ -189,7 +194,15 @@ impl FeedRegistry {
         self.attach_subscriber(
             feed,
             id,
-            Subscriber { keys, feed: None, queued_events, queued_bytes: 0, feed_error: None, waker: None },
+            Subscriber {
+                keys,
+                feed: None,
+                queued_events,
+                queued_bytes: 0,
+                is_stale: false,
+                feed_error: None,
+                waker: None,
+            },
         );
         (id, complete_up_to)
     }
@@ -240,7 +253,7 @@ impl FeedRegistry {
         let Some(feed) = self.feeds.get(&id) else { return };
         let mut matches: BTreeMap<SubscriberId, (Vec<Arc<Event>>, usize)> = BTreeMap::new();
         for event in &batch.events {
-            let size = size_of::<Event>() + event.encoded_len();
+            let size = event.bytes();
             for id in feed.subscribers.ids_under_prefixes_of(event.key()) {
                 let Subscriber { keys, queued_events, .. } = &self.subscribers[&id];
                 if event.revision() > queued_events.complete_up_to && keys.contains(event.key()) {
@@ -270,6 +283,26 @@ impl FeedRegistry {
                 subscriber.queued_bytes += bytes;
                 subscriber.wake();
             }
+        }
+
+        self.dispatched_bytes_since_expiry += batch.bytes();
+        if self.dispatched_bytes_since_expiry >= QUEUE_EXPIRY_BYTES {
+            self.dispatched_bytes_since_expiry = 0;
+            self.expire_stale_queues();
+        }
+    }
+
+    /// Detaches the stale subscribers before their first queued event.
+    fn expire_stale_queues(&mut self) {
+        let stale: Vec<_> =
+            self.subscribers.iter().filter(|(_, it)| it.is_stale).map(|(id, _)| *id).collect();
+        stale.into_iter().for_each(|id| self.detach_subscriber(id));
+        for subscriber in self.subscribers.values_mut() {
+            if subscriber.is_stale {
+                let complete_up_to = Revision(subscriber.queued_events.events[0].revision().0 - 1);
+                subscriber.queued_events = EventBatch { events: Vec::new(), complete_up_to };
+            }
+            subscriber.is_stale = !subscriber.queued_events.events.is_empty();
         }
     }
 
@@ -311,6 +344,7 @@ impl FeedRegistry {
         }
 
         subscriber.queued_bytes = 0;
+        subscriber.is_stale = false;
         let batch = EventBatch { events: mem::take(&mut subscriber.queued_events.events), complete_up_to };
         Poll::Ready(Ok(Delivery { batch, is_detached_from_feed }))
     }
@@ -427,5 +461,18 @@ mod tests {
             assert_eq!(take_delivery(&mut registry, fast), (vec![revision], revision, false));
         }
         assert_eq!(take_delivery(&mut registry, slow), (vec![2, 3], 3, true));
+    }
+
+    #[test]
+    fn a_queue_that_is_not_taken_expires_and_its_subscriber_resumes_before_it() {
+        let mut registry = FeedRegistry::default();
+        let mut started = Vec::new();
+        let [stalled, busy] = ["a", "b"].map(|key| watch(&mut registry, &mut started, KeyRange::one(key), 1));
+        registry.dispatch_events(started[0].id, &put_event_batch("a", &[3, 4], 0));
+        for revision in [5, 6] {
+            registry.dispatch_events(started[1].id, &put_event_batch("b", &[revision], QUEUE_EXPIRY_BYTES));
+            assert_eq!(take_delivery(&mut registry, busy), (vec![revision], revision, false));
+        }
+        assert_eq!(take_delivery(&mut registry, stalled), (vec![], 2, true));
     }
 }

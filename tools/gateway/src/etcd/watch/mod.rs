@@ -16,6 +16,7 @@
 //!    therefore delivers events beyond its revision.
 
 mod broker_watch;
+mod catch_up;
 mod event_source;
 mod feed_registry;
 mod prefix_index;
@@ -37,13 +38,17 @@ use futures_util::{
 use prost::Message as _;
 use sequor_client::protocol::Revision;
 use tokio::{
-    sync::{OwnedSemaphorePermit, mpsc, watch},
-    time::{Instant, interval_at},
+    sync::{OwnedSemaphorePermit, Semaphore, mpsc, watch},
+    time::{Instant, interval_at, timeout},
 };
 use tonic::{Code, Status};
 
 pub(super) use self::shared_watches::SharedWatches;
-use self::{broker_watch::EventBatch, event_source::EventSource};
+use self::{
+    broker_watch::{EventBatch, EventExt as _},
+    catch_up::STREAM_CATCH_UPS_MAX,
+    event_source::EventSource,
+};
 use super::{
     CallContext,
     codec::EtcdMessageStream,
@@ -51,6 +56,7 @@ use super::{
     messages::{WatchCreateRequest, WatchRequest, WatchResponse},
     range::{self, to_key_range},
 };
+use crate::server::response_memory::Reservation;
 
 /// The watch ID in a response that does not belong to a single watch.
 const NO_WATCH: i64 = -1;
@@ -66,13 +72,23 @@ const RESPONSE_BYTES: usize = 1 << 20;
 const WATCHES_MAX: usize = 10_000;
 /// Maximum number of waiting requests that a stream handles at once. Its progress requests share one read.
 const READY_REQUESTS_MAX: usize = 32;
+/// How long events wait for the memory of their response. Then they are dropped, and later read again.
+const MEMORY_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// A response, and the memory that it holds until the client has read it.
+type QueuedResponse = (Result<WatchResponse>, Option<Reservation>);
 
 pub(super) fn serve(
     ctx: CallContext,
     requests: EtcdMessageStream<WatchRequest>,
 ) -> EtcdMessageStream<WatchResponse> {
-    let (responses, mut receiver) = mpsc::channel(1);
-    let outgoing = ctx.with_backpressure(stream::poll_fn(move |context| receiver.poll_recv(context)).boxed());
+    let (responses, mut receiver) = mpsc::channel::<QueuedResponse>(1);
+    let meter = ctx.meter.clone();
+    let outgoing =
+        stream::poll_fn(move |context| receiver.poll_recv(context)).map(move |(response, memory)| {
+            memory.into_iter().for_each(|memory| meter.add_reservation(memory));
+            response
+        });
     let watches = WatchStream {
         ctx,
         responses: responses.clone(),
@@ -82,15 +98,17 @@ pub(super) fn serve(
         pending_progress: None,
         queued_progress_request_count: 0,
         awaited_revision: watch::Sender::default(),
+        catch_up_turns: Arc::new(Semaphore::new(STREAM_CATCH_UPS_MAX)),
+        reserved_memory: None,
     };
 
     tokio::spawn(async move {
         tokio::select! {
             () = responses.closed() => {}
-            Err(status) = watches.serve(requests) => drop(responses.send(Err(status)).await),
+            Err(status) = watches.serve(requests) => drop(responses.send((Err(status), None)).await),
         }
     });
-    outgoing
+    outgoing.boxed()
 }
 
 /// The state of one watch of the stream.
@@ -130,7 +148,7 @@ struct PendingProgressRequests {
 
 struct WatchStream {
     ctx: CallContext,
-    responses: mpsc::Sender<Result<WatchResponse>>,
+    responses: mpsc::Sender<QueuedResponse>,
     watches: BTreeMap<i64, WatchState>,
     pending_reads: FuturesUnordered<BoxFuture<'static, std::result::Result<SourceRead, Aborted>>>,
     next_watch_id: i64,
@@ -140,6 +158,9 @@ struct WatchStream {
     queued_progress_request_count: usize,
     /// Asks the idle sources to report when they have reached a revision.
     awaited_revision: watch::Sender<Revision>,
+    catch_up_turns: Arc<Semaphore>,
+    /// The memory for events that were dropped and are being read again.
+    reserved_memory: Option<Reservation>,
 }
 
 impl WatchStream {
@@ -177,7 +198,12 @@ impl WatchStream {
     }
 
     async fn send(&mut self, response: WatchResponse) -> Result<()> {
-        self.responses.send(Ok(response)).await.map_err(|_| Status::cancelled("the client has disconnected"))
+        self.send_with_memory(response, None).await
+    }
+
+    async fn send_with_memory(&mut self, response: WatchResponse, memory: Option<Reservation>) -> Result<()> {
+        let sent = self.responses.send((Ok(response), memory)).await;
+        sent.map_err(|_| Status::cancelled("the client has disconnected"))
     }
 
     fn empty_response(&self, watch_id: i64, revision: Revision) -> WatchResponse {
@@ -239,6 +265,7 @@ impl WatchStream {
             range::to_optional_revision(request.start_revision),
             request.prev_kv,
             self.awaited_revision.subscribe(),
+            Arc::clone(&self.catch_up_turns),
         )
         .await?;
 
@@ -282,6 +309,7 @@ impl WatchStream {
     fn remove_watch(&mut self, id: i64) -> Option<Revision> {
         let state = self.watches.remove(&id)?;
         state.source_abort_handle.abort();
+        self.reserved_memory = None;
         if let Some(progress) = &mut self.pending_progress {
             progress.lagging_watch_ids.remove(&id);
             progress.paused_watches.remove(&id);
@@ -307,7 +335,22 @@ impl WatchStream {
     }
 
     /// Sends a watch's events to the client, but none past the revision of a pending progress request.
-    async fn send_events(&mut self, id: i64, source: EventSource, mut batch: EventBatch) -> Result<()> {
+    async fn send_events(&mut self, id: i64, mut source: EventSource, mut batch: EventBatch) -> Result<()> {
+        let bytes = batch.bytes();
+        let reserve =
+            || self.reserved_memory.take().unwrap_or_else(|| Reservation::new(&self.ctx.response_budget));
+        let mut memory = (bytes >= 1 << 10).then(reserve);
+        if let Some(reservation) = &mut memory
+            && timeout(MEMORY_TIMEOUT, reservation.grow(bytes)).await.is_err()
+        {
+            source.rewind_to(Revision(batch.events[0].revision().0 - 1));
+            drop(batch);
+            reservation.grow(bytes).await;
+            self.reserved_memory = memory;
+            self.start_source_read(id, source);
+            return Ok(());
+        }
+
         let Some(state) = self.watches.get_mut(&id) else { return Ok(()) };
         let until = self
             .pending_progress
@@ -332,7 +375,8 @@ impl WatchStream {
             let rest = events.split_off(sizes.take_while(|before| *before < size_limit).count());
             let fragment = !rest.is_empty();
             let events = mem::replace(&mut events, rest);
-            self.send(WatchResponse { events, fragment, ..self.empty_response(id, until) }).await?;
+            let response = WatchResponse { events, fragment, ..self.empty_response(id, until) };
+            self.send_with_memory(response, memory.take_if(|_| !fragment)).await?;
         }
 
         if let Some(progress) =
@@ -340,6 +384,11 @@ impl WatchStream {
         {
             progress.lagging_watch_ids.remove(&id);
             if until < batch.complete_up_to {
+                // No budget counts the events of a paused watch.
+                if source.is_catching_up() {
+                    source.rewind_to(until);
+                    batch = EventBatch { events: Vec::new(), complete_up_to: until };
+                }
                 progress.paused_watches.insert(id, (source, batch));
                 return Ok(());
             }

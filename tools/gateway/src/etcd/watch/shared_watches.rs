@@ -18,6 +18,7 @@ use tonic::Code;
 
 use super::{
     broker_watch::{BrokerWatch, EventBatch},
+    catch_up::CatchUpTurns,
     feed_registry::{Delivery, FeedId, FeedRegistry, NewFeed, SubscriberId, range_covers},
 };
 use crate::etcd::{
@@ -28,9 +29,13 @@ use crate::etcd::{
 /// How long a feed that is asked for progress waits for in-flight events before it probes the brokers.
 const PROBE_DELAY: Duration = Duration::from_millis(5);
 
-/// The feeds of one user, without and with previous values. Most watches need none, and they double the traffic.
+/// What the watches of one user share.
 #[derive(Debug, Default)]
-pub(in crate::etcd) struct SharedWatches([SharedRegistry; 2]);
+pub(in crate::etcd) struct SharedWatches {
+    /// The feeds without and with previous values. Most watches need none, and they double the traffic.
+    registries: [SharedRegistry; 2],
+    pub(super) catch_up_turns: CatchUpTurns,
+}
 
 #[derive(Clone, Debug, Default)]
 struct SharedRegistry(Arc<Mutex<FeedRegistry>>);
@@ -56,7 +61,7 @@ impl FeedSubscription {
     ///
     /// Holds no lock while it waits, because a stream does not poll its watches while its client is slow.
     pub(super) async fn start(ctx: &CallContext, keys: &KeyRange, previous: bool) -> Result<Option<Self>> {
-        let shared = &ctx.user_state.shared_watches.0[usize::from(previous)];
+        let shared = &ctx.user_state.shared_watches.registries[usize::from(previous)];
         let mut readable = None;
         let mut may_merge = true;
         loop {
