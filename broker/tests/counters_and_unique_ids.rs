@@ -1,9 +1,18 @@
 //! Counters, and the unique ids built on them. The cost per caller must not grow with the number of callers.
 
-use std::{collections::BTreeSet, time::Duration};
+use std::{
+    collections::BTreeSet,
+    pin::{Pin, pin},
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
+    task::{Context, Poll, Waker},
+    time::Duration,
+};
 
 use sequor_client::{
-    CasResult, IdReservation, IdSequence, IdSequenceError, IdSequenceStatus,
+    CasResult, IdReservation, IdSequence, IdSequenceError, IdSequenceStatus, KvError,
     protocol::{LeaseId, Rejection, Revision},
 };
 use sequor_sim::{SimulatedCluster, simulate};
@@ -188,4 +197,81 @@ fn text_form_of_a_reservation_has_its_last_id() {
     for invalid in ["42", "42-43", "43-42/1", "a-b/c", "0-18446744073709551615/1"] {
         assert!(matches!(invalid.parse::<IdReservation>(), Err(IdSequenceError::InvalidReservation)));
     }
+}
+
+fn poll_once<F: Future>(future: Pin<&mut F>) -> Poll<F::Output> {
+    future.poll(&mut Context::from_waker(Waker::noop()))
+}
+
+#[test]
+fn allocator_serves_new_callers_at_once_and_reserves_an_id_for_each_waiter() {
+    simulate(1, 1, async |cluster| {
+        let allocator = cluster.client().await.unwrap().ids("order").allocator(10);
+        let mut first = Box::pin(allocator.next());
+        let mut cancelled = Box::pin(allocator.next());
+        let mut waiter = Box::pin(allocator.next());
+        for call in [&mut first, &mut cancelled, &mut waiter] {
+            assert!(poll_once(call.as_mut()).is_pending());
+        }
+        drop(cancelled);
+        assert_eq!(first.await.unwrap(), 1);
+
+        for id in 2..10 {
+            assert_eq!(poll_once(pin!(allocator.next())).map(Result::unwrap), Poll::Ready(id));
+        }
+        assert!(poll_once(pin!(allocator.next())).is_pending());
+        assert_eq!(waiter.await.unwrap(), 10);
+        assert_eq!(allocator.next().await.unwrap(), 11);
+    });
+}
+
+#[test]
+fn modify_has_no_conflicts_among_the_callers_of_one_client() {
+    simulate(1, 1, async |cluster| {
+        let client = cluster.client().await.unwrap();
+        let attempts = Arc::new(AtomicU64::new(0));
+        let mut callers = JoinSet::new();
+        for _ in 0..50 {
+            let kv = client.kv();
+            let attempts = Arc::clone(&attempts);
+            callers.spawn(async move {
+                let modified = kv.modify("tally", |old| {
+                    attempts.fetch_add(1, Ordering::Relaxed);
+                    Ok::<_, KvError>([old.unwrap_or_default(), b"x"].concat())
+                });
+                modified.await.unwrap();
+            });
+        }
+        callers.join_all().await;
+
+        assert_eq!(attempts.load(Ordering::Relaxed), 50);
+        assert_eq!(client.kv().get("tally").await.unwrap().unwrap().value.unwrap(), "x".repeat(50));
+    });
+}
+
+#[test]
+fn modify_reuses_the_previous_value_but_neither_writes_nor_fails_if_it_is_outdated() {
+    simulate(1, 1, async |cluster| {
+        let kv = cluster.client().await.unwrap().kv();
+        for (key, rejects_outdated) in [("accepting", false), ("rejecting", true)] {
+            let mut seen = Vec::new();
+            let mut first = Box::pin(kv.modify(key, |_| Ok::<_, KvError>("first")));
+            let mut second = Box::pin(kv.modify(key, |old| {
+                let old = String::from_utf8(old.unwrap().to_vec()).unwrap();
+                seen.push(old.clone());
+                if rejects_outdated && old == "first" {
+                    return Err(KvError::NoSuchKey { key: key.into() });
+                }
+                Ok(format!("{old}, second"))
+            }));
+            assert!(poll_once(first.as_mut()).is_pending());
+            assert!(poll_once(second.as_mut()).is_pending());
+            first.await.unwrap();
+            kv.put(key, "other").await.unwrap();
+            second.await.unwrap();
+
+            assert_eq!(seen, ["first", "other"]);
+            assert_eq!(kv.get(key).await.unwrap().unwrap().value.unwrap(), "other, second");
+        }
+    });
 }

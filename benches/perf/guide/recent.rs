@@ -13,14 +13,15 @@ use tokio::time::sleep;
 use crate::{
     Workload,
     consumers::invoice,
-    load::{Measurement, Result, Run, check},
+    load::{Error, Measurement, Result, Run, check},
 };
 
 /// The number of events after which an entity is replaced by a new one.
 const EVENTS_PER_ENTITY: u64 = 20;
 
 pub(crate) const SEQUENTIAL: &[Workload] = &[("handler-loop", |run| Box::pin(handler_loop(run)))];
-pub(crate) const CONCURRENT: &[Workload] = &[("entities", |run| Box::pin(entities(run)))];
+pub(crate) const CONCURRENT: &[Workload] =
+    &[("entities", |run| Box::pin(entities(run))), ("modify-one-key", |run| Box::pin(modify_one_key(run)))];
 
 /// The same work as `commit-each`: one invoice for each order.
 async fn handler_loop(run: Run) -> Result<Measurement> {
@@ -51,5 +52,21 @@ async fn entities(run: Run) -> Result<Measurement> {
     });
     let measured = calls.await?;
     check("the number of events", run.client.bounds(None).await?.end.0 - before.0, measured.count)?;
+    Ok(measured)
+}
+
+/// The same work as `cas-one-key`: each call increments one counter.
+async fn modify_one_key(run: Run) -> Result<Measurement> {
+    let calls = run.repeat(async |run, _, _| {
+        let kv = run.client.kv();
+        let modified = kv.modify(run.name.clone(), |old| {
+            let count: u64 = old.map_or(Ok(0), serde_json::from_slice)?;
+            Ok::<_, Error>((count + 1).to_string())
+        });
+        modified.await?;
+        Ok(())
+    });
+    let measured = calls.await?;
+    check("the counter", run.client.kv().add(run.name.clone(), 0).await?, measured.count)?;
     Ok(measured)
 }

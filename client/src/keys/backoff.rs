@@ -15,6 +15,7 @@ const DELAY_INITIAL: Duration = Duration::from_millis(4);
 const DELAY_MAX: Duration = Duration::from_secs(2);
 
 /// Randomized exponential backoff for one compare-and-set loop. Gives up after the client's request timeout.
+/// For a single key, [`Kv::modify`](crate::Kv::modify) contains the whole loop.
 ///
 /// ```no_run
 /// use sequor_client::{CasBackoff, CasResult};

@@ -2,5 +2,6 @@
 
 pub(crate) mod backoff;
 pub(crate) mod kv;
+mod modify;
 pub(crate) mod watch;
 pub(crate) mod write_session;
