@@ -32,12 +32,19 @@ use crate::{
 
 /// Bytes that each record counts towards `in_flight_bytes_max` in addition to its content.
 const RECORD_OVERHEAD_BYTES: usize = 64;
+/// The same for a record with another topic than the previous one, which starts a batch. A longer queue of such batches
+/// would take several times the limit in memory, and be slower.
+const BATCH_OVERHEAD_BYTES: usize = 4 << 10;
 
-/// Returns the number of bytes that a record counts towards `in_flight_bytes_max`.
-fn in_flight_size_bytes(record: &Record) -> usize {
+/// Returns the number of bytes that a record counts towards `in_flight_bytes_max`, and updates `last_topic`.
+fn in_flight_size_bytes(record: &Record, last_topic: &mut Option<Arc<str>>) -> usize {
+    let starts_batch = record.topic != *last_topic;
+    if starts_batch {
+        last_topic.clone_from(&record.topic);
+    }
     let headers: usize = record.headers.iter().map(crate::Header::content_bytes).sum();
     let content = [&record.key, &record.value].into_iter().flatten().map(bytes::Bytes::len);
-    content.sum::<usize>() + headers + RECORD_OVERHEAD_BYTES
+    content.sum::<usize>() + headers + if starts_batch { BATCH_OVERHEAD_BYTES } else { RECORD_OVERHEAD_BYTES }
 }
 
 /// A future that resolves to the outcome of a batch or record. Dropping it does not cancel the write.
@@ -122,8 +129,9 @@ struct ProducerInner {
     settings: ProducerSettings,
     in_flight_batch_permits: Arc<Semaphore>,
     in_flight_byte_permits: Arc<Semaphore>,
-    /// A FIFO lock that a call holds while it waits for capacity, so that no later call overtakes it.
-    call_order_lock: tokio::sync::Mutex<()>,
+    /// A FIFO lock that a call holds while it waits for capacity, so that no later call overtakes it. It guards the
+    /// topic of the last record from `send`.
+    call_order_lock: tokio::sync::Mutex<Option<Arc<str>>>,
     /// Held by the producer's staged transaction until its commit or abort is queued.
     transaction_lock: Arc<tokio::sync::Mutex<()>>,
 }
@@ -309,8 +317,8 @@ impl Producer {
     /// [`Producer::append`].
     pub async fn send(&self, record: Record) -> Result<AckFuture, AppendError> {
         let deadline = Instant::now() + self.inner.settings.request_timeout;
-        let _turn = self.wait_for_earlier_calls().await;
-        let bytes = self.reserve_in_flight_bytes(in_flight_size_bytes(&record)).await?;
+        let mut last_topic = self.wait_for_earlier_calls().await;
+        let bytes = self.reserve_in_flight_bytes(in_flight_size_bytes(&record, &mut last_topic)).await?;
         let slot = self.inner.client.reserve_command_slot().await.ok_or(AppendError::AlreadyClosed)?;
         self.check_writable()?;
         let (command, acknowledgement) = self.build_send_command(record, deadline, bytes);
@@ -320,7 +328,7 @@ impl Producer {
 
     /// Waits until all earlier calls have queued their writes. tokio's cooperative scheduling must not interrupt this,
     /// because it resumes concurrent calls in another order.
-    async fn wait_for_earlier_calls(&self) -> MutexGuard<'_, ()> {
+    async fn wait_for_earlier_calls(&self) -> MutexGuard<'_, Option<Arc<str>>> {
         unconstrained(self.inner.call_order_lock.lock()).await
     }
 
@@ -331,18 +339,11 @@ impl Producer {
     /// Returns the record if the producer has no capacity or cannot write any more. Nothing was sent: pass the record
     /// to `send`, which waits or returns the error.
     pub fn try_send(&self, record: Record) -> Result<AckFuture, Record> {
-        let bytes = Arc::clone(&self.inner.in_flight_byte_permits)
-            .try_acquire_many_owned(self.clamp_to_in_flight_limit(in_flight_size_bytes(&record)))
-            .ok();
-        let turn = self
-            .inner
-            .call_order_lock
-            .try_lock()
-            .ok()
-            .filter(|_| !self.inner.shared.fatal_error.initialized());
-        let (Some(_turn), Some(bytes), Some(permit)) =
-            (turn, bytes, self.inner.client.try_reserve_command_slot())
-        else {
+        let Ok(mut last_topic) = self.inner.call_order_lock.try_lock() else { return Err(record) };
+        let bytes = self.clamp_to_in_flight_limit(in_flight_size_bytes(&record, &mut last_topic));
+        let bytes = Arc::clone(&self.inner.in_flight_byte_permits).try_acquire_many_owned(bytes).ok();
+        let bytes = bytes.filter(|_| !self.inner.shared.fatal_error.initialized());
+        let (Some(bytes), Some(permit)) = (bytes, self.inner.client.try_reserve_command_slot()) else {
             return Err(record);
         };
 

@@ -160,6 +160,8 @@ impl BatchBuilder {
             return Err(BatchPushError::Full);
         }
 
+        // With room for the topic, a batch of one record grows only once.
+        self.buffer.reserve(len);
         parts.encode(&mut self.buffer);
         self.timestamps.push(timestamp);
         Ok(())
