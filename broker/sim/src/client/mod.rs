@@ -84,11 +84,13 @@ const REREAD_MAX: u64 = 500;
 /// Probability, per mille, that a restarted client rewinds to an arbitrary earlier offset.
 const RANDOM_REWIND_PER_MILLE: u64 = 200;
 const BATCH_RECORDS: (u64, u64) = (1, 12);
-/// Maximum number of batches that the library has in flight.
+/// Maximum number of batches that the library has in flight with a fixed window.
 const IN_FLIGHT_BATCHES: usize = 6;
 /// A client stops appending while more than this many records are in flight. At this number, the library already has to
 /// queue some batches.
 const IN_FLIGHT_RECORDS: u64 = 60;
+/// The same limit for a client with the adaptive window. These records fill more than its base of 16 batches.
+const ADAPTIVE_IN_FLIGHT_RECORDS: u64 = 240;
 /// Number of records in a batch of an import.
 const IMPORT_BATCH_RECORDS: usize = 4;
 /// Maximum number of batches that an import has in flight: 2 MiB, which take several seconds on a narrow link.
@@ -108,6 +110,7 @@ pub(super) struct SimClient {
     /// All records of the producer before this sequence number are known to be written.
     written_end_sequence: Sequence,
     has_short_timeout: bool,
+    send_window: SendWindow,
     /// Whether the client is an anonymous producer, which writes in sessions.
     is_anonymous: bool,
     is_idle: bool,
@@ -195,6 +198,7 @@ impl SimClient {
     pub(super) fn start_bulk_import(&mut self) {
         BULK_RECORDS_PREFIX.clone_into(&mut self.name);
         self.has_short_timeout = false;
+        self.send_window = SendWindow::Fixed(IMPORT_IN_FLIGHT_BATCHES);
     }
 
     /// Returns whether the client imports large records.
@@ -204,8 +208,9 @@ impl SimClient {
 
     /// Creates a client that takes over the producer of `client`.
     pub(super) fn take_over_producer_of(client: &Self, reader: u64, seed: u64) -> Self {
-        let Self { is_anonymous, sends_large_requests, trims_log, .. } = *client;
+        let Self { send_window, is_anonymous, sends_large_requests, trims_log, .. } = *client;
         Self {
+            send_window,
             is_anonymous,
             sends_large_requests,
             trims_log,
@@ -228,6 +233,11 @@ impl SimClient {
             writer: WriterState::Closed { reopen_at: MonotonicTime(0) },
             written_end_sequence: Sequence(0),
             has_short_timeout: chance_per_mille(&mut random, 300),
+            send_window: if seed.is_multiple_of(2) {
+                SendWindow::Adaptive
+            } else {
+                SendWindow::Fixed(IN_FLIGHT_BATCHES)
+            },
             is_anonymous: false,
             is_idle: false,
             sends_large_requests: false,
@@ -420,11 +430,7 @@ impl SimClient {
         if self.is_anonymous {
             let ttl = Duration::from_micros(random_in_range(&mut self.random, TTL_US));
             let acks = if chance_per_mille(&mut self.random, 300) { Acks::Leader } else { Acks::Quorum };
-            let options = ProducerOptions {
-                acks,
-                window: SendWindow::Fixed(IN_FLIGHT_BATCHES),
-                ..ProducerOptions::default()
-            };
+            let options = ProducerOptions { acks, window: self.send_window, ..ProducerOptions::default() };
             let key = self.core.open_anonymous_producer(self.local_time(now), ttl, options, deadline);
             self.writer = WriterState::Opening { key, from: None, query_id: None };
             return Ok(());
@@ -440,12 +446,7 @@ impl SimClient {
         let from = chance_per_mille(&mut self.random, 400)
             .then(|| Sequence(random_in_range(&mut self.random, again)));
         let acks = if chance_per_mille(&mut self.random, 300) { Acks::Leader } else { Acks::Quorum };
-        let window = SendWindow::Fixed(if self.imports_bulk_data() {
-            IMPORT_IN_FLIGHT_BATCHES
-        } else {
-            IN_FLIGHT_BATCHES
-        });
-        let options = ProducerOptions { first_sequence: from, sequence_mode, acks, window };
+        let options = ProducerOptions { first_sequence: from, sequence_mode, acks, window: self.send_window };
         let key = self.core.open_producer(self.local_time(now), &self.name, options, deadline);
         let id = recorder.next_id();
         self.writer = WriterState::Opening { key, from, query_id: Some(id) };
@@ -461,6 +462,8 @@ impl SimClient {
         let is_import = self.imports_bulk_data();
         let in_flight_max = if is_import {
             (IMPORT_IN_FLIGHT_BATCHES * IMPORT_BATCH_RECORDS) as u64
+        } else if self.send_window == SendWindow::Adaptive {
+            ADAPTIVE_IN_FLIGHT_RECORDS
         } else {
             IN_FLIGHT_RECORDS
         };
