@@ -545,6 +545,8 @@ async fn watch_keys(
     let mut watcher = kv.watch(watch).await?;
     let reader = StdoutCloseWatcher::start();
     let mut left = count.unwrap_or(u64::MAX);
+    // A snapshot that restarts repeats its keys, which must count only once.
+    let mut left_before_snapshot = None;
     let mut has_started = false;
     while left > 0 {
         let event = match timeout(Duration::ZERO, watcher.recv()).await {
@@ -557,7 +559,11 @@ async fn watch_keys(
                 }
             }
         };
-        left -= u64::from(matches!(event, WatchEvent::Changed(_)));
+        match event {
+            WatchEvent::Reset => left = *left_before_snapshot.get_or_insert(left),
+            WatchEvent::Changed(_) => left -= 1,
+            WatchEvent::Progress(_) => left_before_snapshot = None,
+        }
 
         match (line_format, &event) {
             (LineFormat::Json, _) => output.push_json(&WatchEventJson::new(&event)),
