@@ -53,7 +53,7 @@ fn commit_that_would_duplicate_results_is_rejected() {
         member.commit_with(&a, invoice(&a)).await.unwrap();
         let again = member.commit_with(&a, invoice(&a)).await;
         assert!(matches!(again, Err(ConsumerError::AlreadyCommitted(Offset(0)))), "{again:?}");
-        let twice = member.commit_ranges([0, 1].map(|_| (b.offset..=b.offset, invoice(&b)))).await;
+        let twice = member.commit_with([b.clone(), b.clone()], invoice(&b)).await;
         assert!(matches!(twice, Err(ConsumerError::AlreadyCommitted(Offset(1)))), "{twice:?}");
         assert!(matches!(member.commit_with([], invoice(&b)).await, Err(ConsumerError::NoProgress)));
         assert!(matches!(member.dead_letter(a.offset, "").await, Err(ConsumerError::AlreadyCommitted(_))));
@@ -71,9 +71,10 @@ fn commit_that_would_skip_a_record_is_rejected_and_succeeds_as_its_error_says() 
             Err(ConsumerError::Skipped(Offset(1)))
         ));
         assert!(matches!(member.dead_letter(b.offset, "").await, Err(ConsumerError::Skipped(Offset(0)))));
-        let beyond = member.commit_ranges([(a.offset..=c.offset.plus(1), [])]).await;
+        let mut undelivered = c.clone();
+        undelivered.offset = Offset(3);
+        let beyond = member.commit([a.clone(), b.clone(), c.clone(), undelivered]).await;
         assert!(matches!(beyond, Err(ConsumerError::NotDelivered(Offset(3)))), "{beyond:?}");
-        assert!(!member.commit_skipped(Offset(3)).await.unwrap());
 
         member.rewind().await.unwrap();
         assert!(matches!(member.dead_letter(c.offset, "").await, Err(ConsumerError::NotDelivered(_))));

@@ -57,10 +57,16 @@ async fn consume_some(
 ) {
     let expected = unprocessed_offsets(log, group, &consumer.group().filter, consumer.group().position);
     let taken = &expected[..rng.random_range(0..=expected.len())];
+    let mut records = Vec::new();
     for offset in taken {
-        assert_eq!(consumer.recv().await.unwrap().offset, *offset, "{group}");
+        let record = consumer.recv().await.unwrap();
+        assert_eq!(record.offset, *offset, "{group}");
+        records.push(record);
     }
-    let Some(last) = taken[..rng.random_range(0..=taken.len())].last() else { return };
+    records.truncate(rng.random_range(0..=taken.len()));
+    if records.is_empty() {
+        return;
+    }
 
     // Append no output record for another group's output: that group would skip it too, which the model does not track.
     let results = log[taken[0].0 as usize]
@@ -73,7 +79,7 @@ async fn consume_some(
         key: Some("eu/result"),
         written_by_group: Some(group),
     }));
-    consumer.commit_ranges([(taken[0]..=*last, results)]).await.unwrap();
+    consumer.commit_with(&records, results).await.unwrap();
 }
 
 /// Runs a group for a while. If it cannot start because of a trim, returns the number of records that it missed.
@@ -194,20 +200,18 @@ fn member_overtaken_by_a_trim_fails_only_if_it_missed_a_record() {
         let writer = client.producer("orders").open().await.unwrap();
         let append =
             async |key: &'static str| _ = writer.append(Record::new("x").with_key(key)).await.unwrap();
-        let mut member = consumer_builder(&client, "keyed").join().await.unwrap();
-        for (hidden, expected) in [("us", Ok(Offset(42))), ("eu", Err(1))] {
+        let process = cluster.process();
+        let mut member = consumer_builder(&process.client().await.unwrap(), "keyed").join().await.unwrap();
+        for (hidden, expected) in [("us", Ok(Offset(3))), ("eu", Err(1))] {
             append("eu").await;
             member.recv().await.unwrap();
 
-            // The member reads nothing, so the progress notification of each second adds to the backpressure.
-            for _ in 0..40 {
-                append("us").await;
-                sleep(SECOND).await;
-            }
-
+            process.cut_off();
+            append("us").await;
             append(hidden).await;
             trim_as_retention(&client, client.end().await.unwrap().end).await;
             append("eu").await;
+            process.reconnect();
             let next = member.recv().await.map(|record| record.offset).map_err(|error| match error {
                 ConsumerError::Trimmed { records, .. } => records,
                 error => panic!("{error}"),

@@ -218,6 +218,36 @@ fn call_outlasts_an_outage_that_is_shorter_than_the_ttl() {
 }
 
 #[test]
+fn backoff_keeps_growing_after_a_restart() {
+    simulate(1, 1, async |cluster| {
+        let client = cluster.client().await.unwrap();
+        drop(billing(&client, 1).await);
+
+        // In virtual time, the first member fails at 0, 10 and 30 s. The next one fails once, and waits for 80 s.
+        for expected_failures in [3, 4] {
+            let member = client.consumer("g").topic("orders").handler_loop().until(sleep(60 * SECOND));
+            let member = member.max_attempts(100).backoff(10 * SECOND, 1000 * SECOND);
+            member.run(async |_| Err::<[Record; 0], _>("no price".into())).await.unwrap();
+
+            let groups = client.groups().list().await.unwrap().items;
+            assert_eq!(groups[0].failures, expected_failures);
+            assert_eq!(groups[0].last_error.as_deref(), Some("no price"));
+        }
+    });
+}
+
+#[test]
+fn loop_with_an_end_offset_leaves_the_later_records_to_the_next_member() {
+    simulate(1, 1, async |cluster| {
+        let client = cluster.client().await.unwrap();
+        billing(&client, 3).await.until_offset(Offset(1)).run(async |_| Ok([])).await.unwrap();
+
+        let mut next = client.consumer("g").topic("orders").join().await.unwrap();
+        assert_eq!(next.recv().await.unwrap().offset, Offset(1));
+    });
+}
+
+#[test]
 fn failing_record_that_is_trimmed_counts_as_no_dead_letter() {
     simulate(1, 1, async |cluster| {
         let client = cluster.client().await.unwrap();
@@ -293,6 +323,26 @@ fn idle_loop_wakes_for_a_retried_dead_letter_and_follows_a_seek() {
         run.await.unwrap();
         assert_eq!(*calls.lock().unwrap(), [Offset(0); 2]);
     });
+}
+
+#[test]
+fn dead_letter_that_is_deleted_during_its_retry_has_no_result_and_does_not_return() {
+    for retry_succeeds in [true, false] {
+        simulate(1, 1, async |cluster| {
+            let client = cluster.client().await.unwrap();
+            let failing = billing(&client, 1).await.max_attempts(1);
+            failing.run(async |_| Err::<[Record; 0], _>("bug".into())).await.unwrap();
+            assert!(client.dead_letters().retry("g", Offset(0)).await.unwrap());
+
+            let retrying = client.consumer("g").topic("orders").handler_loop().until_offset(Offset(1));
+            let run = retrying.max_attempts(1).run(async |order| {
+                assert!(client.dead_letters().delete("g", order.offset).await.unwrap());
+                if retry_succeeds { Ok([invoice(&order)]) } else { Err("bug".into()) }
+            });
+            run.await.unwrap();
+            assert_eq!((invoices(&client).await, dead_letters(&client).await), (vec![], vec![]));
+        });
+    }
 }
 
 #[tokio::test]

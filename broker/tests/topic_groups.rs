@@ -1,11 +1,12 @@
 //! Simulation tests of consumer groups that name a topic: cycles, a moving first offset, and mixed-up topics.
 
-use std::num::NonZeroU32;
+use std::{num::NonZeroU32, time::Duration};
 
 use sequor_client::{
     AppendError, Client, Consumer, ConsumerError, Offset, Record, RecordFilter, UnprocessedPolicy,
 };
 use sequor_sim::simulate;
+use tokio::time::sleep;
 
 use crate::record_helpers::open_producer;
 
@@ -147,16 +148,19 @@ fn failing_record_that_is_trimmed_is_missed_once_and_takes_its_failures_with_it(
     simulate(1, 1, async |cluster| {
         let client = cluster.client().await.unwrap();
         append(&client, "t", 3).await;
+        let failing = client.consumer("g").topic("t").handler_loop().until(sleep(Duration::from_secs(5)));
+        failing.max_attempts(100).run(async |_| Err::<[Record; 0], _>("invalid".into())).await.unwrap();
         let mut member = client.consumer("g").topic("t").skip_trimmed().join().await.unwrap();
         member.recv().await.unwrap();
-        member.record_failure().await.unwrap();
+        assert_ne!(member.group().failures, 0);
 
         trim(&client, 1).await;
         for _attempt in 0..2 {
             member.rewind().await.unwrap();
             assert_eq!((member.recv().await.unwrap().offset, member.missed_records()), (Offset(1), 1));
         }
-        assert_eq!(member.record_failure().await.unwrap(), 1);
+        member.commit([]).await.unwrap();
+        assert_eq!(member.group().failures, 0);
 
         trim(&client, 2).await;
         member.dead_letter(Offset(1), "invalid").await.unwrap();

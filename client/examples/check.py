@@ -23,6 +23,9 @@ TICKETS = 100
 IDS_PER_RANGE = 1000
 # Each example needs at least 100 consecutive requests, which are five steps.
 RANGES_PER_PROCESS = 100
+# The invoices for the example's own orders fit into one step. Those for these orders need at least five, because a step
+# sends at most 20 times 64 KiB.
+LARGE_ORDERS = [f"large order {number} {'x' * 100_000}" for number in range(64)]
 # Twice the TTL of a consumer group's lock.
 OUTAGE_S = 20
 
@@ -151,22 +154,28 @@ def append_and_tail(cluster):
     elected.stop()
     report_kill("elected producer", len(orders()), ORDERS, "orders")
 
+    backlog = cluster.directory / "large-orders"
+    backlog.write_text("".join(f"{order}\n" for order in LARGE_ORDERS))
+    cluster.sequor("append", "--topic", "orders", "--producer", "wholesale", str(backlog))
+    total = ORDERS + len(LARGE_ORDERS)
+
     # A standby takes over when the lease of the killed process ends. Revoking the lease saves the wait for its TTL.
     cluster.sequor("lease", "revoke", str(holder["lease"]))
     step_until("the first invoice", invoices, standbys)
-    # The invoices need only a few commits, so the test of the service kills a consumer in the middle of its work.
     cluster.kill_leader()
+    report_kill("leader", len(invoices()), total, "invoices")
 
     cluster.stop_stepping()
-    step_until("the last invoice", lambda: min(len(tail.lines()), len(invoices())) >= ORDERS, [tail, *standbys], 0.3)
+    step_until("the last invoice", lambda: min(len(tail.lines()), len(invoices())) >= total, [tail, *standbys], 0.3)
     for example in (tail, *standbys):
         example.require_running()
         example.stop()
-    expect_equal("orders", orders(), [f"order {number}" for number in range(ORDERS)])
-    expect_equal("invoices", invoices(), [f"invoice for order {number}" for number in range(ORDERS)])
+    small_first = sorted(orders(), key=lambda order: order.startswith("large"))
+    expect_equal("orders", small_first, [f"order {number}" for number in range(ORDERS)] + LARGE_ORDERS)
+    expect_equal("invoices", invoices(), [f"invoice for {order}" for order in orders()])
     log = cluster.rows("tail", "--topic", "orders", "--from", "start")
     expect_equal("tail", tail.lines(), ["{offset}\t{producer}\t{value}".format_map(record) for record in log])
-    print(f"the topics have {ORDERS} orders and their invoices, each once and in order")
+    print(f"the topics have {total} orders and their invoices, each once and in order")
 
 
 def key_ranges(cluster):

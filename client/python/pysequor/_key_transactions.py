@@ -165,7 +165,8 @@ class ConditionalAppendCall(TransactCall):
         super().__init__(native, [unchanged], appends, [])
 
     def to_offsets(self, response: Any) -> range:
-        if not self.to_result(response):
+        failed_compare = response[0]
+        if failed_compare is not None:
             raise Conflict(f"nothing was appended: the topic {self._name} has changed or was deleted since it was read")
         return self._offsets
 

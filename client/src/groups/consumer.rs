@@ -31,7 +31,10 @@ use crate::{
     groups::{
         commit_limits::append_results,
         consumer_transaction::ConsumerTransaction,
-        dead_letter::{DeadLetter, delete_dead_letter_ops, delete_orphaned_overflow_op, first_pending_retry},
+        dead_letter::{
+            DeadLetter, delete_dead_letter_ops, delete_orphaned_overflow_op, first_pending_retry,
+            retry_is_pending,
+        },
         error::ConsumerError,
         group::GroupExt as _,
         membership::{MemberTerm, Membership},
@@ -298,8 +301,7 @@ impl Consumer {
     /// # Errors
     ///
     /// Returns [`ConsumerError::Kv`] if a request is rejected or times out, or if the dead letter cannot be decoded.
-    #[doc(hidden)]
-    pub async fn next_retry(&mut self) -> Result<Option<TailRecord>, ConsumerError> {
+    pub(super) async fn next_retry(&mut self) -> Result<Option<TailRecord>, ConsumerError> {
         let from = self.uncommitted.retried.last().map_or(Offset(0), |last| last.offset.plus(1));
         let next = first_pending_retry(self.lock().kv(), &self.group.name, from).await;
         let next = next.map_err(|error| self.membership.term.record_error(error))?;
@@ -467,14 +469,13 @@ impl Consumer {
         Ok(last.plus(1))
     }
 
-    /// Applies several commits in one transaction, for a program that has only the offsets of its records. Each pair
-    /// has the offsets of its first and its last processed record, and the results of those and all records in between.
+    /// Applies several commits in one transaction. Each pair has the offsets of its first and its last processed
+    /// record, and the results of those and all records in between.
     ///
     /// # Errors
     ///
     /// Fails like [`Consumer::commit_with`].
-    #[doc(hidden)]
-    pub async fn commit_ranges<R: IntoIterator<Item = Record>>(
+    pub(super) async fn commit_ranges<R: IntoIterator<Item = Record>>(
         &mut self,
         processed: impl IntoIterator<Item = (RangeInclusive<Offset>, R)>,
     ) -> Result<(), ConsumerError> {
@@ -496,8 +497,7 @@ impl Consumer {
     ///
     /// Returns [`ConsumerError::Superseded`] if this member is no longer active or the position was moved, and
     /// [`ConsumerError::Write`] if the write fails or its outcome is unknown.
-    #[doc(hidden)]
-    pub async fn commit_skipped(&mut self, end: Offset) -> Result<bool, ConsumerError> {
+    pub(super) async fn commit_skipped(&mut self, end: Offset) -> Result<bool, ConsumerError> {
         let end = end.min(self.uncommitted.first_offset().unwrap_or(self.tail.position()));
         let has_moved = end > self.group.position;
         if has_moved {
@@ -588,7 +588,9 @@ impl Consumer {
             .transaction()
             .when(self.group.unchanged())
             .then(Op::put(group.storage_key(), group.encode()));
-
+        let retries =
+            self.uncommitted.retried.iter().map(|record| retry_is_pending(&group.name, record.offset));
+        let write = retries.fold(write, Transaction::when);
         let write = append_results(ops.into_iter().fold(write, Transaction::then), records);
 
         let term = &self.membership.term;
@@ -599,7 +601,7 @@ impl Consumer {
         };
         match written {
             Ok(done) if done.failed_compare.is_none() => term.record_write(),
-            // Another client has moved the position.
+            // Another client has moved the position, or deleted a dead letter during its retry.
             Ok(_) => return Err(term.record_error(ConsumerError::Superseded)),
             Err(error) => return Err(term.record_error(ConsumerError::from_write(error))),
         }
@@ -646,19 +648,18 @@ impl Consumer {
         .await
     }
 
-    /// Records a failed attempt to process the first uncommitted record. Returns the number of failed attempts,
-    /// including those of earlier members. Committing the record resets the count.
+    /// Records a failed attempt to process the first uncommitted record, and stores its error message like
+    /// [`Consumer::report_fault`]. The count includes the attempts of earlier members. Committing the record resets it.
     ///
     /// # Errors
     ///
     /// Returns [`ConsumerError::Superseded`] if this member is no longer active or the position was moved, and
     /// [`ConsumerError::Write`] if the write fails or its outcome is unknown.
-    #[doc(hidden)]
-    pub async fn record_failure(&mut self) -> Result<u32, ConsumerError> {
+    pub(super) async fn record_failure(&mut self, fault: String) -> Result<(), ConsumerError> {
+        let last_error = Some(truncate_with_ellipsis(fault, FAULT_BYTES_MAX));
         let group = self.group_advanced_to(self.group.position);
         let failures = group.failures.saturating_add(1);
-        self.write_group_if_unchanged(ConsumerGroupState { failures, ..group }, Vec::new()).await?;
-        Ok(failures)
+        self.write_group_if_unchanged(ConsumerGroupState { failures, last_error, ..group }, Vec::new()).await
     }
 
     /// Commits the first uncommitted record, which is at `offset`, and stores it as a dead letter with the given reason

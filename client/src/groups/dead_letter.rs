@@ -131,6 +131,11 @@ pub(crate) fn delete_dead_letter_ops(group: &str, offset: Offset) -> [Op; 3] {
     DEAD_LETTER_KEY_KINDS.map(|kind| Op::delete(KeyRange::One(dead_letter_key(kind, group, offset))))
 }
 
+/// Returns a compare that holds while a dead letter is queued for retry, so it fails after its deletion.
+pub(crate) fn retry_is_pending(group: &str, offset: Offset) -> Compare {
+    Compare::Version(KeyRange::One(dead_letter_key(DEAD_LETTER_RETRY, group, offset)), CompareOp::Greater, 0)
+}
+
 /// Returns the first dead letter at or after `from` that is queued for retry.
 pub(crate) async fn first_pending_retry(
     kv: &Kv,

@@ -12,7 +12,7 @@ use serde_json::value::RawValue;
 use tokio::{
     io::AsyncWriteExt as _,
     net::unix::pipe::{Sender, pipe},
-    time::{Instant, sleep_until, timeout},
+    time::{Instant, sleep, sleep_until, timeout},
 };
 
 use super::{
@@ -162,6 +162,13 @@ async fn await_or_pending<T>(wait: Option<impl Future<Output = T>>) -> T {
     }
 }
 
+/// Completes shortly after the deadline. When a stopped process continues, tokio fires its timers before it notices the
+/// acknowledgements that have arrived in the meantime.
+async fn wait_for_ack_timeout(deadline: Instant) {
+    sleep_until(deadline).await;
+    sleep(Duration::from_millis(10)).await;
+}
+
 impl CommandProcess<'_> {
     async fn run(&mut self) -> Result<ProcessOutcome, CliError> {
         // The handler loop reports results that it cannot commit.
@@ -207,7 +214,7 @@ impl CommandProcess<'_> {
                 ProcessEvent::Written(written)
             }
             end = self.slot.wait() => ProcessEvent::Ended(end),
-            () = await_or_pending(timeout.map(|timeout| sleep_until(self.last_progress_at + timeout))) => {
+            () = await_or_pending(timeout.map(|timeout| wait_for_ack_timeout(self.last_progress_at + timeout))) => {
                 ProcessEvent::AckTimeout
             }
             () = sleep_until(self.next_poll_at) => ProcessEvent::Poll,

@@ -41,7 +41,8 @@ pub struct ActiveTerm {
     dead_letter_limit: RecordLimit,
     /// When the member switched from records of the log to retried dead letters.
     retrying_since: Option<Instant>,
-    /// The group's position at the last backoff, and the number of backoffs at that position.
+    /// The group's position at the last backoff, and the number of backoffs at that position. Unlike the group's
+    /// failure count, this number includes the failures that no single record has caused.
     backoffs: (Offset, u32),
 }
 
@@ -321,10 +322,14 @@ impl ActiveTerm {
         processor: &mut dyn Processor,
         mut failure: Failure,
     ) -> Result<bool, HandlerLoopError> {
-        // Without this report, `sequor check` still detects the unprocessed records.
-        let _best_effort =
-            timeout(REPORT_TIMEOUT, self.committer.consumer.report_fault(failure.reason())).await;
         let policy = self.committer.shared.retry_policy;
+        if policy.max_attempts.is_some() && failure.failing_record.is_some() {
+            self.committer.consumer.record_failure(failure.reason()).await?;
+        } else {
+            // Without this report, `sequor check` still detects the unprocessed records.
+            let _best_effort =
+                timeout(REPORT_TIMEOUT, self.committer.consumer.report_fault(failure.reason())).await;
+        }
         let Some(max_attempts) = policy.max_attempts.filter(|_| failure.cause != FailureCause::Permanent)
         else {
             return Err(self.stop(processor, failure, None));
@@ -332,7 +337,7 @@ impl ActiveTerm {
 
         let mut outage = None;
         if let Some(offset) = failure.failing_record
-            && self.committer.consumer.record_failure().await? >= max_attempts
+            && self.consumer().group().failures >= max_attempts
         {
             if policy.suspects_outage(self.consumer().group().consecutive_dead_letters) {
                 outage = Some(OutageEvidence::ConsecutiveDeadLetters);
@@ -352,19 +357,32 @@ impl ActiveTerm {
                 outage = Some(OutageEvidence::FailsOnEmptyInput);
             }
         }
+        let fails_without_record = failure.cause == FailureCause::Record && failure.first_unacked.is_none();
+        if fails_without_record && self.backoffs_at_position() >= max_attempts {
+            outage = Some(OutageEvidence::FailsOnEmptyInput);
+        }
         if outage.is_some() && self.committer.shared.end.is_some() {
             return Err(self.stop(processor, failure, outage));
         }
 
-        let position = self.consumer().group().position;
-        let earlier_retries = if self.backoffs.0 == position { self.backoffs.1 } else { 0 };
-        self.backoffs = (position, earlier_retries.saturating_add(1));
-        let backoff = policy.backoff(earlier_retries);
+        let backoff = self.next_backoff();
         processor.report(&self.report(&failure, FailureAction::Retry(backoff), outage));
 
         // A dead letter that succeeds in its retry shows that an outage has ended.
         self.committer.may_have_retries = true;
         Ok(timeout(backoff, poll_fn(|context| self.committer.consumer.poll_must_stop(context))).await.is_ok())
+    }
+
+    fn backoffs_at_position(&self) -> u32 {
+        if self.backoffs.0 == self.consumer().group().position { self.backoffs.1 } else { 0 }
+    }
+
+    /// Returns the delay before the next attempt. It continues from the failure count that earlier terms have stored.
+    fn next_backoff(&mut self) -> Duration {
+        let group = self.committer.consumer.group();
+        let earlier_retries = self.backoffs_at_position().max(group.failures.saturating_sub(1));
+        self.backoffs = (group.position, earlier_retries.saturating_add(1));
+        self.committer.shared.retry_policy.backoff(earlier_retries)
     }
 
     /// Stores a dead letter. Returns `false` if the member has skipped the record instead, because it is trimmed.
