@@ -228,7 +228,8 @@ impl ClosedLoop {
         (0..batch).for_each(|_| builder.push_value(None, value, 1).unwrap());
         let batch_bytes: Bytes = builder.seal(self.producer, Epoch(1), Sequence(self.next_sequence));
         self.next_sequence += batch as u64;
-        AppendRequest::new(batch_bytes, settled).into()
+        // The first clone can allocate. A broker gets a part of a buffer that is already shared.
+        AppendRequest::new(batch_bytes.slice(..), settled).into()
     }
 
     /// Calls the closure `work` on a broker's core, and counts its allocations.
