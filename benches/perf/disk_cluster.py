@@ -1,11 +1,31 @@
 """A cluster for the benchmarks that measure the brokers' files."""
 import contextlib, os, shutil, sys, tempfile, time
+from pathlib import Path
 from subprocess import DEVNULL
 
 from harness import Cluster, wait_for
 
 MIB = 1 << 20
 TIMEOUT_S = 600
+
+
+@contextlib.contextmanager
+def throttled(process, directory, direction, bytes_per_second):
+    """Caps a process's "read" or "write" rate on the disk of a directory, and stops the process at the end."""
+    number = directory.stat().st_dev
+    device = Path(f"/sys/dev/block/{os.major(number)}:{os.minor(number)}").resolve()
+    disk = ((device.parent if (device / "partition").exists() else device) / "dev").read_text().strip()
+    is_v1 = Path("/sys/fs/cgroup/blkio").exists()
+    group = Path("/sys/fs/cgroup", "blkio" if is_v1 else "", f"sequor-bench-{process.pid}")
+    group.mkdir()
+    try:
+        limit = group / (f"blkio.throttle.{direction}_bps_device" if is_v1 else "io.max")
+        limit.write_text(f"{disk} {'' if is_v1 else direction[0] + 'bps='}{bytes_per_second}")
+        (group / "cgroup.procs").write_text(str(process.pid))
+        yield
+    finally:
+        process.stop()
+        group.rmdir()
 
 
 class DiskCluster(Cluster):

@@ -20,7 +20,7 @@ import base64, contextlib, os, shutil, statistics, subprocess, threading, time
 from pathlib import Path
 from subprocess import DEVNULL, PIPE
 
-from disk_cluster import MIB, TIMEOUT_S, DiskCluster
+from disk_cluster import MIB, TIMEOUT_S, DiskCluster, throttled
 from harness import argument_parser, free_addresses, poll, require, spawn, wait_for
 
 LINES_PER_MIB = 256
@@ -75,24 +75,6 @@ class Cluster(DiskCluster):
         return took if has_caught_up else None
 
 
-@contextlib.contextmanager
-def throttled_reads(process, directory, mib_per_second):
-    number = directory.stat().st_dev
-    device = Path(f"/sys/dev/block/{os.major(number)}:{os.minor(number)}").resolve()
-    disk = ((device.parent if (device / "partition").exists() else device) / "dev").read_text().strip()
-    is_v1 = Path("/sys/fs/cgroup/blkio").exists()
-    group = Path("/sys/fs/cgroup", "blkio" if is_v1 else "", f"sequor-bench-{process.pid}")
-    group.mkdir()
-    try:
-        limit = group / ("blkio.throttle.read_bps_device" if is_v1 else "io.max")
-        limit.write_text(f"{disk} {'' if is_v1 else 'rbps='}{mib_per_second * MIB}")
-        (group / "cgroup.procs").write_text(str(process.pid))
-        yield
-    finally:
-        process.stop()
-        group.rmdir()
-
-
 def topic(cluster, args):
     meter = cluster.read_meter(cluster.brokers)
     records = cluster.sequor("tail", "--topic", "sparse", "--from", "start").encode()
@@ -126,7 +108,7 @@ def latency(cluster, args):
             cluster.start_cold(cluster.programs)
         with contextlib.ExitStack() as stack:
             for process in map(cluster.running.get, cluster.brokers):
-                stack.enter_context(throttled_reads(process, cluster.directory, limit))
+                stack.enter_context(throttled(process, cluster.directory, "read", limit * MIB))
             appender = cluster.start_client("append", "-o", "json", stdin=PIPE, stdout=PIPE, bufsize=0)
             alone = median_append_ms(appender, args.seconds / 2)
             meter = cluster.read_meter(cluster.brokers)

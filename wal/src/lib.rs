@@ -38,8 +38,8 @@
 //!
 //! - The disk writes a sector of 512 bytes (or of the configured alignment) atomically. Until `fdatasync` returns, any
 //!   subset of the sectors of a write may have reached the disk, in any order. Afterwards, all of them have.
-//! - A segment is preallocated and synced before its first use, so unwritten bytes read as zeros. It is usually also
-//!   zero-filled, so that later syncs flush only data and no file system metadata.
+//! - A segment is preallocated and synced before its first use, so unwritten bytes read as zeros. While blocks are
+//!   small, the log also writes zeros just ahead of them, so that most syncs flush no file system metadata.
 //! - Stored bytes can change (bit rot) or become unreadable, so a checksum covers every byte that is read. Corruption
 //!   up to the [recorded durable end](Log::poll_durable_end) is reported with the file, the offset, and the expected
 //!   and found content. It is never truncated away.
@@ -82,6 +82,7 @@ pub use log::{
     prefetch::PrefetchTask,
     residency::ReadBlockingPolicy,
     trim::DeleteSegmentsTask,
+    zero_fill::ZeroFillPolicy,
 };
 pub use recovery::{
     RecoveredLog,

@@ -9,8 +9,8 @@ use std::sync::Arc;
 
 use proptest::prelude::*;
 use sequor_wal::{
-    Entry, EntryId, Index, RecoveredLog, SegmentTable, SyncError, Vote, WriteTask, disk::memory::MemoryDisk,
-    open, open_with_segment_table,
+    Entry, EntryId, Index, LogSettings, RecoveredLog, SegmentTable, SyncError, Vote, WriteTask,
+    disk::memory::MemoryDisk, open, open_with_segment_table,
 };
 
 use crate::{
@@ -415,4 +415,23 @@ fn long_script_survives_a_fault_at_every_write_and_sync() {
         })
         .collect();
     run_with_every_fault(&script, &[1, 2]);
+}
+
+#[test]
+fn zero_filling_loses_no_synced_entry_in_a_power_failure() {
+    let settings = LogSettings { segment_bytes: 1 << 20, ..LogSettings::default() };
+    // The 32nd block is the first that is written together with zeros.
+    for synced_count in 29..35 {
+        let mut harness = Harness::open(MemoryDisk::new(), settings.clone()).unwrap();
+        for _ in 0..synced_count {
+            harness.append_synced(1, vec![7; 8000]);
+        }
+        let synced = all_entries(&harness.log);
+        harness.log.append(vec![entry(synced_count + 1, 1, vec![8; 8000])]).unwrap();
+        harness.write_without_sync();
+        harness.disk.simulate_power_failure(synced_count);
+
+        let recovered = Harness::open(harness.disk, settings.clone()).unwrap();
+        assert!(all_entries(&recovered.log).starts_with(&synced), "after {synced_count} entries");
+    }
 }

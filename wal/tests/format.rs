@@ -79,7 +79,7 @@ fn disk_from_hex_dump(text: &str) -> MemoryDisk {
             None => {
                 let (file, bytes) = line.split_once(' ').unwrap();
                 name = file;
-                disk.create(name, bytes.parse().unwrap(), &IoPriority::high()).unwrap();
+                disk.create(name, bytes.parse().unwrap()).unwrap();
             }
         }
     }
@@ -198,7 +198,7 @@ proptest! {
         let disk = disk_from_hex_dump(GOLDEN);
         let name = segment_file_name(id);
         if disk.file_content(&name).is_none() {
-            disk.create(&name, bytes_of_new_file, &IoPriority::high()).unwrap();
+            disk.create(&name, bytes_of_new_file).unwrap();
         }
         let length = disk.file_content(&name).unwrap().len() as u64;
         let position = position.min(length);

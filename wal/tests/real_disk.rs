@@ -98,12 +98,10 @@ fn evicted_pages_read_back_unchanged() {
 fn new_file_of_any_length_is_all_zeros() {
     let directory = tempfile::tempdir().unwrap();
     let disk = MmapDisk::open(directory.path()).unwrap();
-    for (bytes, priority) in [1, 4096, (1 << 20) - 1, 1 << 20, (5 << 20) + 4097]
-        .into_iter()
-        .flat_map(|bytes| [(bytes, IoPriority::high()), (bytes, IoPriority::default())])
-    {
-        let name = format!("file-{bytes}-{}", priority.is_high());
-        let region = disk.create(&name, bytes, &priority).unwrap();
+    for bytes in [1, 4096, (1 << 20) - 1, 1 << 20, (5 << 20) + 4097] {
+        let name = format!("file-{bytes}");
+        let region = disk.create(&name, bytes).unwrap();
+        assert_eq!(disk.open(&name).unwrap().allocated_bytes(), bytes);
         let content = region.read(0, usize::try_from(bytes).unwrap()).unwrap();
         assert!(content.len() as u64 == bytes && content.iter().all(|&byte| byte == 0), "{bytes} bytes");
         assert_eq!(disk.open(&name).unwrap().bytes(), bytes);
@@ -114,7 +112,7 @@ fn new_file_of_any_length_is_all_zeros() {
 fn append_at_pads_the_last_page_with_zeros_and_write_at_does_not() {
     let directory = tempfile::tempdir().unwrap();
     let disk = MmapDisk::open(directory.path()).unwrap();
-    let region = disk.create("file", 10_000, &IoPriority::high()).unwrap();
+    let region = disk.create("file", 10_000).unwrap();
     let full = [Bytes::from(vec![1; 10_000])];
     region.write_at(0, &full).unwrap();
     region.write_at(600, &[Bytes::from(vec![2; 100])]).unwrap();
@@ -151,7 +149,7 @@ fn an_entry_is_read_without_a_copy() {
 fn vectored_write_accepts_more_chunks_than_iov_max() {
     let directory = tempfile::tempdir().unwrap();
     let disk = MmapDisk::open(directory.path()).unwrap();
-    let region = disk.create("file", 1 << 20, &IoPriority::high()).unwrap();
+    let region = disk.create("file", 1 << 20).unwrap();
     let chunks: Vec<Bytes> = (0..5000_u32).map(|n| Bytes::from(n.to_le_bytes().to_vec())).collect();
     region.write_at(100, &chunks).unwrap();
     region.sync().unwrap();
@@ -159,7 +157,7 @@ fn vectored_write_accepts_more_chunks_than_iov_max() {
     assert_eq!(region.read(20_100, 4).unwrap(), [0; 4][..]);
     assert!(region.write_at((1 << 20) - 3, &chunks[..1]).is_err());
     assert!(region.read(1 << 20, 1).is_err());
-    assert!(disk.create("file", 10, &IoPriority::high()).is_err());
+    assert!(disk.create("file", 10).is_err());
 
     disk.remove("file").unwrap();
     assert_eq!(region.read(100, 4).unwrap(), chunks[0], "a removed file stays readable");
@@ -171,7 +169,7 @@ fn directory_lock_is_exclusive() {
     let directory = tempfile::tempdir().unwrap();
     let first = MmapDisk::open(directory.path()).unwrap();
     assert!(matches!(MmapDisk::open(directory.path()), Err(OpenDirError::InUse { .. })));
-    let region = first.create("file", 512, &IoPriority::high()).unwrap();
+    let region = first.create("file", 512).unwrap();
     drop(first);
     let error = MmapDisk::open(directory.path()).unwrap_err();
     assert!(error.to_string().contains("in use by another process"), "a region holds the lock too: {error}");
@@ -183,16 +181,59 @@ fn directory_lock_is_exclusive() {
 fn sync_of_a_deleted_file_fails() {
     let directory = tempfile::tempdir().unwrap();
     let disk = MmapDisk::open(directory.path()).unwrap();
-    let region = disk.create("file", 512, &IoPriority::high()).unwrap();
+    let region = disk.create("file", 512).unwrap();
     region.sync().unwrap();
     std::fs::remove_file(directory.path().join("file")).unwrap();
     assert!(region.sync().unwrap_err().to_string().contains("deleted"));
 }
 
-/// Returns how many bytes this thread has read from disks.
-fn thread_read_bytes() -> u64 {
+/// Returns an I/O counter of this thread: `read_bytes` for bytes read from disks, or `wchar` for bytes written.
+fn thread_io_counter(name: &str) -> u64 {
     let counters = std::fs::read_to_string("/proc/thread-self/io").unwrap();
-    counters.lines().find_map(|line| line.strip_prefix("read_bytes: ")).unwrap().parse().unwrap()
+    counters.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(": ")).unwrap().parse().unwrap()
+}
+
+/// Writes one block per entry into segments of 1 MiB, and checks that a restart finds all entries. Returns the bytes
+/// written for each block, including any preallocation before it.
+fn written_bytes_per_block(entry_count: u64, entry_bytes: usize) -> Vec<u64> {
+    let directory = tempfile::tempdir().unwrap();
+    let settings = LogSettings { segment_bytes: 1 << 20, ..LogSettings::default() };
+    let reopen = || {
+        let disk = Arc::new(MmapDisk::open(directory.path()).unwrap());
+        open(disk, &identity(), settings.clone()).unwrap().log
+    };
+    let entries: Vec<_> = (1..=entry_count).map(|index| entry(index, 1, vec![7; entry_bytes])).collect();
+    let mut log = reopen();
+    let mut written = Vec::new();
+    for next in &entries {
+        let before = thread_io_counter("wchar");
+        log.append(vec![next.clone()]).unwrap();
+        while let Some(task) = log.poll_preallocate() {
+            log.handle_preallocated(task.run().unwrap());
+        }
+        let task = log.poll_write().unwrap();
+        log.handle_synced(task.run().unwrap());
+        written.push(thread_io_counter("wchar") - before);
+    }
+    drop(log);
+    assert_eq!(all_entries(&reopen()), entries);
+    written
+}
+
+#[test]
+#[cfg_attr(any(not(target_os = "linux"), sequor_portable), ignore = "only Linux allocates without writing")]
+fn large_blocks_are_written_once() {
+    let written: u64 = written_bytes_per_block(40, 128_000).iter().sum();
+    assert!((40 * 128_000..44 * 128_000).contains(&written), "{written} bytes");
+}
+
+#[test]
+#[cfg_attr(any(not(target_os = "linux"), sequor_portable), ignore = "only Linux allocates without writing")]
+fn small_blocks_are_preceded_by_zeros_in_bounded_steps_across_segment_rolls() {
+    // The blocks fill two segments. Each segment has four chunks, of which the first is not zero-filled.
+    let written = written_bytes_per_block(260, 8000);
+    assert_eq!(written.iter().filter(|bytes| **bytes > 128 << 10).count(), 6, "{written:?}");
+    assert!(written.iter().all(|bytes| *bytes <= (256 + 16) << 10), "{written:?}");
 }
 
 #[test]
@@ -211,14 +252,14 @@ fn cold_read_loads_only_the_pages_of_its_header_and_its_range() {
     // Opening a file evicts it.
     disk.list().unwrap().iter().for_each(|name| drop(disk.open(name).unwrap()));
     let disk_bytes_for = |index| {
-        let before = thread_read_bytes();
+        let before = thread_io_counter("read_bytes");
         let part = 600_000..600_100;
         let read = || log.read_data_range(index, part.clone(), ReadBlockingPolicy::Never);
         assert!(matches!(read(), Err(ReadError::NotInMemory { .. })));
         PrefetchTask::run_all(&[log.prefetch_task(index, part.clone())]);
         assert_eq!(read().unwrap(), [7; 100][..]);
         assert!(!log.is_in_memory(index), "the rest of the entry stays on the disk");
-        thread_read_bytes() - before
+        thread_io_counter("read_bytes") - before
     };
 
     // The first read may also load this program's code.
@@ -231,7 +272,7 @@ fn cold_read_loads_only_the_pages_of_its_header_and_its_range() {
 fn files_on_tmpfs_count_as_in_memory() {
     let directory = tempfile::tempdir_in("/dev/shm").unwrap();
     let disk = MmapDisk::open(directory.path()).unwrap();
-    let region = disk.create("file", 8192, &IoPriority::high()).unwrap();
+    let region = disk.create("file", 8192).unwrap();
     assert!(region.is_in_memory(0, 8192), "tmpfs has no disk to wait for");
 }
 
@@ -272,7 +313,7 @@ fn identity_and_genesis_are_written_once() {
 fn read_only_disk_locks_out_brokers_and_changes_nothing() {
     let directory = tempfile::tempdir().unwrap();
     let disk = MmapDisk::open(directory.path()).unwrap();
-    let region = disk.create("file", 4096, &IoPriority::high()).unwrap();
+    let region = disk.create("file", 4096).unwrap();
     region.write_at(100, &[Bytes::from_static(b"content")]).unwrap();
     region.sync().unwrap();
     disk.replace("small", b"small content").unwrap();
@@ -297,7 +338,7 @@ fn read_only_disk_locks_out_brokers_and_changes_nothing() {
         |result: std::io::Result<()>| result.unwrap_err().kind() == ErrorKind::ReadOnlyFilesystem;
     assert!(is_rejected(region.write_at(0, &[Bytes::from_static(b"x")])));
     assert!(is_rejected(region.sync()));
-    assert!(is_rejected(reader.create("other", 1, &IoPriority::high()).map(drop)));
+    assert!(is_rejected(reader.create("other", 1).map(drop)));
     assert!(is_rejected(reader.replace("small", b"x")));
     assert!(is_rejected(reader.remove("small")));
     drop((reader, second_reader));

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use sequor_wal::{
-    BrokerIdentity, CorruptionDetails, Disk, EntryId, IoPriority, LogSettings, OpenError, ReadError,
-    RecoveredLog, RecoveredVote, Vote, disk::memory::MemoryDisk, open, open_trimmed,
+    BrokerIdentity, CorruptionDetails, Disk, EntryId, LogSettings, OpenError, ReadError, RecoveredLog,
+    RecoveredVote, Vote, disk::memory::MemoryDisk, open, open_trimmed,
 };
 
 use crate::harness::{
@@ -240,7 +240,7 @@ fn segment_with_only_a_torn_first_block_is_deleted() {
 #[test]
 fn a_spare_without_a_header_is_deleted() {
     let harness = harness_with_entries(1);
-    harness.disk.create(&segment_file_name(4), 100, &IoPriority::high()).unwrap();
+    harness.disk.create(&segment_file_name(4), 100).unwrap();
     let harness = harness.restart().unwrap();
     assert_eq!(harness.segment_names(), [segment_file_name(1), segment_file_name(2), segment_file_name(3)]);
 }
@@ -525,7 +525,7 @@ mod vote {
     #[test]
     fn lost_vote_stays_lost_after_the_last_segment_is_deleted() {
         let disk = MemoryDisk::new();
-        disk.create(&segment_file_name(1), 4096, &IoPriority::high()).unwrap();
+        disk.create(&segment_file_name(1), 4096).unwrap();
         for _ in 0..2 {
             let opened = open(Arc::new(disk.clone()), &identity(), small_settings()).unwrap();
             assert!(matches!(opened.vote, RecoveredVote::Corrupt(_)), "{:?}", opened.vote);

@@ -1,5 +1,5 @@
 """Scenes with one specific fault each. A scene gets a new cluster, its client, and a random number generator."""
-import collections, shutil
+import collections, os, shutil
 
 from client import LARGE_RECORD_BYTES, Violation
 from cluster import FIRST_PORT, LONG_ABSENCE_S, MIB, RECOVERY_TIMEOUT_S, SEGMENT_BYTES, CommandFailure
@@ -151,8 +151,7 @@ def verify_disks(cluster, client, rng):
     cluster.sequor("wal", "verify", *map(cluster.data, cluster.brokers))
 
 
-def restart_with_unreadable_page(cluster, client, rng, name, file):
-    page = 10
+def restart_with_unreadable_page(cluster, client, rng, name, file, page=10):
     wait_for(f"a write to {file}", lambda: cluster.volumes[name].locate(file, page), timeout_s=REPAIR_TIMEOUT_S)
     cluster.wait_until_idle(name)
     cluster.volumes[name].sync()
@@ -176,7 +175,14 @@ def unreadable_spare(cluster, client, rng):
     """A broker starts with an unreadable page in an empty spare segment, and replaces it."""
     name = cluster.brokers[0]
     client.append(9)
-    restart_with_unreadable_page(cluster, client, rng, name, cluster.segments(name)[-1])
+    spare = cluster.segments(name)[-1]
+    page = 10
+    # An unwritten page is never read from the device. A file system without fallocate has written zeros there.
+    wait_for(f"the header of {spare}", lambda: used_pages(spare))
+    with open(spare, "r+b") as file:
+        os.pwrite(file.fileno(), bytes(PAGE_BYTES), page * PAGE_BYTES)
+        os.fsync(file.fileno())
+    restart_with_unreadable_page(cluster, client, rng, name, spare, page)
 
 
 @scene()

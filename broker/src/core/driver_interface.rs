@@ -238,11 +238,6 @@ impl BrokerCore {
         self.replica.handle_segment_preallocated(now, prepared);
     }
 
-    /// Makes the running segment preallocation finish at full speed, because a caller is waiting for it.
-    pub fn expedite_preallocation(&self) {
-        self.log().raise_preallocation_priority();
-    }
-
     /// Returns the next disk read. The driver runs it on a thread that may block.
     pub fn poll_disk_read(&mut self) -> Option<DiskReadTask> {
         while let Some((wanted, fetches)) = self.replica.take_entry_fetch_request() {

@@ -657,14 +657,6 @@ impl<'a> BrokerEventLoop<'a> {
     }
 }
 
-impl Drop for BrokerEventLoop<'_> {
-    fn drop(&mut self) {
-        // Finish the preallocation at full speed, because the worker threads are joined next, whether the run succeeded
-        // or failed.
-        self.broker.expedite_preallocation();
-    }
-}
-
 fn check_halted(broker: &Broker, core: &BrokerCore) -> Result<(), ServeError> {
     if let Some(HaltReason::NeedsSnapshot { leader }) = core.halt_reason() {
         return Err(ServeError::NeedsSnapshot { leader: *leader });

@@ -226,14 +226,6 @@ impl Broker {
         self.core.borrow_mut()
     }
 
-    /// Makes the segment preallocation in progress run at full speed, because the broker is about to join its threads.
-    pub(super) fn expedite_preallocation(&self) {
-        // If a task panicked while it used the core, the core stays borrowed and need not be notified.
-        if let Ok(core) = self.core.try_borrow() {
-            core.expedite_preallocation();
-        }
-    }
-
     /// Returns the current time on the core's clock.
     pub(super) fn now(&self) -> MonotonicTime {
         MonotonicTime(

@@ -6,7 +6,7 @@
 //! |---|---|
 //! | *syncer* | writes and fsyncs log blocks and the vote |
 //! | *recorder* | records how far the log is durable, so that no commit waits for a second fsync |
-//! | *preallocator* | creates the next zero-filled segments, so that the syncer never has to |
+//! | *preallocator* | creates the next segments, so that the syncer never has to |
 //! | *checkpointer* | writes checkpoints, and deletes segments that are no longer needed |
 //! | *copier* | reads the data that a backup requests |
 //! | *reader* | loads the parts of the log into memory that a request needs |

@@ -28,8 +28,8 @@ const PORT_ATTEMPTS: usize = 100;
 /// Default timeout for every operation of a cluster.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Segment size of a test cluster, in bytes. It is the minimum, because a broker fills its segments with zeros before
-/// it uses them.
+/// Segment size of a test cluster, in bytes. It is the minimum, because a broker allocates its segments before it uses
+/// them.
 const SEGMENT_BYTES: u64 = 8 << 20;
 /// Heartbeat interval of a test cluster, in milliseconds. Like the election timeout, it is longer than the default,
 /// because many brokers and other tests share one machine, and a spurious election would disturb the test.

@@ -9,8 +9,9 @@
 
 use std::{
     fs::{self, File, OpenOptions, TryLockError},
-    io::{self, BufWriter, ErrorKind, IoSlice, Write},
+    io::{self, BufWriter, ErrorKind, IoSlice, Read as _, Write},
     num::NonZeroU64,
+    ops::Range,
     os::unix::fs::{FileExt, MetadataExt as _},
     path::{Path, PathBuf},
     sync::{
@@ -18,7 +19,7 @@ use std::{
         atomic::{AtomicU64, Ordering::Relaxed},
     },
     thread,
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use bytes::Bytes;
@@ -35,12 +36,8 @@ use super::{
 };
 use crate::{IoPriority, platform};
 
-/// Size in bytes of one write when a file is zero-filled.
-const FILL_BYTES: usize = 1 << 20;
-/// At low priority, the pause after each chunk is this multiple of the time that the chunk took to write.
-const PAUSE_FACTOR: u32 = 3;
-/// Maximum pause after a chunk.
-const PAUSE_MAX: Duration = Duration::from_millis(20);
+/// A new file of fewer bytes is not a segment, and may use the resources that are held in reserve.
+const LARGE_FILE_BYTES_MIN: u64 = 1 << 20;
 /// Size in bytes of each write when a file is replaced. It is small because many kernels do not preempt a write while
 /// it copies data.
 const WRITE_BYTES: usize = 16 << 10;
@@ -48,7 +45,7 @@ const WRITE_BYTES: usize = 16 << 10;
 const PART_BYTES: usize = 256 << 10;
 const PART_PAUSE: Duration = Duration::from_millis(20);
 const PARTS_PER_SYNC: usize = 64;
-/// Zeros that pad the last page of a write.
+/// Zeros that pad the last page of a write, or fill a page.
 static ZERO_PAGE: [u8; PAGE_BYTES] = [0; PAGE_BYTES];
 /// Number of pages whose residency one system call queries.
 const PAGES_PER_QUERY: usize = 256;
@@ -201,70 +198,18 @@ fn preallocate(file: &File, bytes: u64) -> Result<(), Errno> {
     Ok(())
 }
 
-/// Writes `bytes` zeros and syncs them.
-///
-/// Uses direct I/O if the file system supports it. Otherwise the zeros would occupy the page cache, and most of those
-/// pages would stay unused until blocks are written there, possibly much later.
-///
-/// If the I/O priority is raised during the fill, the rest of the file is only allocated, not zeroed. That usually
-/// means that the log has taken another spare segment, and is writing large blocks faster than this function writes
-/// zeros. Each sync in the unzeroed part is a little slower, because it also updates file system metadata, but the disk
-/// writes that part once instead of twice.
-fn zero_fill(path: &Path, file: &File, bytes: u64, priority: &IoPriority) -> io::Result<()> {
-    let started_at_high_priority = priority.is_high();
-    let is_reserved = match preallocate(file, bytes) {
-        Ok(()) => true,
+/// Allocates `bytes` zeros for an empty file, and syncs it.
+fn allocate_and_sync(mut file: &File, bytes: u64) -> io::Result<()> {
+    match preallocate(file, bytes) {
+        Ok(()) => {}
         // Some file systems cannot preallocate, but can still write zeros. A signal may also interrupt fallocate(2).
         // Retrying could loop for as long as signals arrive, so the file is filled without preallocation.
-        Err(Errno::OPNOTSUPP | Errno::INTR) => false,
-        Err(error) => return Err(error.into()),
-    };
-    if is_reserved && priority.skips_zero_fill() {
-        return file.sync_all();
-    }
-
-    let direct = platform::open_for_direct_io(path);
-    // Direct I/O needs a page-aligned buffer, which an anonymous map provides.
-    let zeros = MmapMut::map_anon(FILL_BYTES)?;
-    let mut filled = 0;
-    let is_priority_raised = || is_reserved && !started_at_high_priority && priority.is_high();
-    if let Ok(direct) = direct {
-        let mut chunk_duration = Duration::ZERO;
-        while bytes - filled >= FILL_BYTES as u64 && !is_priority_raised() {
-            // Pause only if the space is allocated. Otherwise a full disk must be detected quickly.
-            if is_reserved {
-                pause_if_low_priority(chunk_duration, priority);
-            }
-
-            let started = Instant::now();
-            match direct.write_all_at(&zeros, filled) {
-                Ok(()) => {
-                    filled += FILL_BYTES as u64;
-                    chunk_duration = started.elapsed();
-                }
-                // The file system has other alignment rules for direct I/O, or does not support it after all.
-                Err(error) if matches!(error.kind(), ErrorKind::InvalidInput | ErrorKind::Unsupported) => {
-                    break;
-                }
-                Err(error) => return Err(error),
-            }
+        Err(Errno::OPNOTSUPP | Errno::INTR) => {
+            io::copy(&mut io::repeat(0).take(bytes), &mut file)?;
         }
-    }
-
-    // Buffered writes are not throttled: the disk is busy only during the final sync, which cannot be paused.
-    while filled < bytes && !is_priority_raised() {
-        let chunk = usize::try_from(bytes - filled).map_or(FILL_BYTES, |left| left.min(FILL_BYTES));
-        file.write_all_at(&zeros[..chunk], filled)?;
-        filled += chunk as u64;
+        Err(error) => return Err(error.into()),
     }
     file.sync_all()
-}
-
-/// Pauses at low priority, so that other writers can use the disk. `chunk_duration` is the duration of the last write.
-fn pause_if_low_priority(chunk_duration: Duration, priority: &IoPriority) {
-    if !priority.is_high() {
-        thread::sleep((chunk_duration * PAUSE_FACTOR).min(PAUSE_MAX));
-    }
 }
 
 /// Creates a file with this content, and syncs it.
@@ -304,22 +249,22 @@ impl Disk for MmapDisk {
         fs_helpers::list_files(&self.directory.path)
     }
 
-    fn create(&self, name: &str, bytes: u64, priority: &IoPriority) -> io::Result<Arc<dyn FixedSizeFile>> {
+    fn create(&self, name: &str, bytes: u64) -> io::Result<Arc<dyn FixedSizeFile>> {
         // Refuse a new segment if it would use the headroom reserved below an OS resource limit. Small files may use
         // that headroom.
         match RemainingOsResources::measure().remaining_segment_capacity(bytes) {
-            Some((0, OsResource::Files)) if bytes >= FILL_BYTES as u64 => return Err(Errno::MFILE.into()),
-            Some((0, _)) if bytes >= FILL_BYTES as u64 => return Err(Errno::NOMEM.into()),
+            Some((0, OsResource::Files)) if bytes >= LARGE_FILE_BYTES_MIN => return Err(Errno::MFILE.into()),
+            Some((0, _)) if bytes >= LARGE_FILE_BYTES_MIN => return Err(Errno::NOMEM.into()),
             _ => {}
         }
 
-        if bytes >= FILL_BYTES as u64 {
+        if bytes >= LARGE_FILE_BYTES_MIN {
             self.directory.reserve.refill()?;
         }
 
         let path = self.file_path(name);
         let file = OpenOptions::new().read(true).write(true).create_new(true).open(&path)?;
-        let created = zero_fill(&path, &file, bytes, priority).and_then(|()| self.sync_directory());
+        let created = allocate_and_sync(&file, bytes).and_then(|()| self.sync_directory());
         created.and_then(|()| self.map_file(name, file)).or_else(|error| {
             // Delete the partial file to free its space. If that fails too, recovery deletes it.
             fs::remove_file(&path)?;
@@ -479,6 +424,19 @@ impl FixedSizeFile for MmapRegion {
         self.directory.reserve.overwrite(|| self.write_with_zero_padding(position, chunks, zeros))
     }
 
+    fn zero_fill(&self, range: Range<u64>) -> io::Result<()> {
+        check_range(&self.name, self.bytes(), range.start, range.end - range.start)?;
+        // One large write would create large folios in the page cache, and each small block would dirty a whole folio.
+        let written = range.clone().step_by(PAGE_BYTES).try_for_each(|position| {
+            let bytes = usize::try_from(range.end - position).map_or(PAGE_BYTES, |left| left.min(PAGE_BYTES));
+            self.file.write_all_at(&ZERO_PAGE[..bytes], position)
+        });
+        match written {
+            Err(error) if OsResource::from_error(&error) == Some(OsResource::Disk) => Ok(()),
+            result => result,
+        }
+    }
+
     fn sync(&self) -> io::Result<()> {
         self.file.sync_data()?;
         // Writes to a deleted file still succeed, but the data would be lost after a restart.
@@ -584,36 +542,5 @@ impl FixedSizeFile for MmapRegion {
             from += chunk.len() as u64;
         }
         bytes
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn segment_is_valid_if_priority_is_raised_during_zero_fill() {
-        const BYTES: u64 = 64 << 20;
-
-        let directory = tempfile::tempdir().unwrap();
-        let disk = MmapDisk::open(directory.path()).unwrap();
-        let priority = IoPriority::default();
-        let path = directory.path().join("file");
-        let region = thread::scope(|scope| {
-            let created = scope.spawn(|| disk.create("file", BYTES, &priority));
-            // The file has its full length as soon as it is allocated.
-            while !created.is_finished() && fs::metadata(&path).map_or(0, |file| file.len()) < BYTES {}
-            priority.set_high(true);
-            created.join().unwrap()
-        })
-        .unwrap();
-        region.write_at(BYTES / 2, &[Bytes::from(vec![1; PAGE_BYTES])]).unwrap();
-        region.sync().unwrap();
-        drop(region);
-
-        let content = disk.open("file").unwrap().read(0, 64 << 20).unwrap();
-        assert_eq!(content.iter().filter(|&&byte| byte == 1).count(), PAGE_BYTES);
-        assert_eq!(content.iter().filter(|&&byte| byte == 0).count(), content.len() - PAGE_BYTES);
-        assert_eq!(content[32 << 20], 1);
     }
 }

@@ -19,7 +19,7 @@ mod space_reserve;
 pub(crate) mod unreadable;
 pub mod virtual_subdirectory;
 
-use std::{fmt::Debug, io, sync::Arc};
+use std::{fmt::Debug, io, ops::Range, sync::Arc};
 
 use bytes::Bytes;
 
@@ -72,15 +72,14 @@ pub trait Disk: Send + Sync + Debug {
     /// Returns an I/O error if the directory cannot be synced or read.
     fn list(&self) -> io::Result<Vec<String>>;
 
-    /// Creates a file of `bytes` zeros, and syncs the file and the directory. The zeros are actually written, so that
-    /// later syncs are fast. At low priority, the disk may pause between writes. If the priority is raised meanwhile,
-    /// the rest of the file may be allocated without writing zeros. A crash may leave a shorter file of zeros; an error
-    /// leaves no file.
+    /// Creates a fully allocated file that reads as `bytes` zeros, and syncs the file and the directory. The zeros are
+    /// written only if the file system has no other way to allocate space. A crash may leave a shorter file of zeros;
+    /// an error leaves no file.
     ///
     /// # Errors
     /// Returns `AlreadyExists` if the file exists, a possibly transient error if an [`OsResource`] is exhausted, or any
     /// other file system error.
-    fn create(&self, name: &str, bytes: u64, priority: &IoPriority) -> io::Result<Arc<dyn FixedSizeFile>>;
+    fn create(&self, name: &str, bytes: u64) -> io::Result<Arc<dyn FixedSizeFile>>;
 
     /// Opens an existing file. On Linux, first evicts its clean pages from the page cache, so that recovery reads what
     /// is really on disk.
@@ -199,6 +198,15 @@ pub trait FixedSizeFile: Send + Sync + Debug {
     /// Fails in the same cases as [`Self::write_at`].
     fn append_at(&self, position: u64, chunks: &[Bytes]) -> io::Result<()> {
         self.write_at(position, chunks)
+    }
+
+    /// Writes zeros to a byte range that already reads as zeros. After the next sync, a sync of data in that range need
+    /// not update file system metadata. This is only an optimisation, so a full disk ends it without an error.
+    ///
+    /// # Errors
+    /// Fails in the other cases of [`Self::write_at`].
+    fn zero_fill(&self, _range: Range<u64>) -> io::Result<()> {
+        Ok(())
     }
 
     /// Blocks until all earlier writes are durable (`fdatasync`).

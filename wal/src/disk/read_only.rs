@@ -79,7 +79,7 @@ impl Disk for ReadOnlyDisk {
         fs_helpers::list_files(&self.directory.path)
     }
 
-    fn create(&self, name: &str, _bytes: u64, _priority: &IoPriority) -> io::Result<Arc<dyn FixedSizeFile>> {
+    fn create(&self, name: &str, _bytes: u64) -> io::Result<Arc<dyn FixedSizeFile>> {
         Err(read_only_error(name))
     }
 

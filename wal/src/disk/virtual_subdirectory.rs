@@ -8,7 +8,7 @@ use super::{Disk, FixedSizeFile};
 use crate::IoPriority;
 
 /// A [`Disk`] view of the files of another disk that have a given prefix. Names are passed and listed without the
-/// prefix. The view stages bulk transfers, so it creates files at full speed and does not zero-fill them.
+/// prefix.
 #[derive(Clone, Debug)]
 pub struct VirtualSubdirectory {
     disk: Arc<dyn Disk>,
@@ -33,8 +33,8 @@ impl Disk for VirtualSubdirectory {
         Ok(names.filter_map(|name| Some(name.strip_prefix(self.prefix)?.to_owned())).collect())
     }
 
-    fn create(&self, name: &str, bytes: u64, _: &IoPriority) -> io::Result<Arc<dyn FixedSizeFile>> {
-        self.disk.create(&self.prefixed_name(name), bytes, &IoPriority::high_without_zero_fill())
+    fn create(&self, name: &str, bytes: u64) -> io::Result<Arc<dyn FixedSizeFile>> {
+        self.disk.create(&self.prefixed_name(name), bytes)
     }
 
     fn open(&self, name: &str) -> io::Result<Arc<dyn FixedSizeFile>> {

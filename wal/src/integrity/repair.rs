@@ -30,7 +30,7 @@ use std::{collections::BTreeMap, fmt::Debug, io, sync::Arc};
 use bytes::Bytes;
 
 use crate::{
-    BrokerIdentity, Disk, Entry, EntryId, Index, IoPriority, SyncError,
+    BrokerIdentity, Disk, Entry, EntryId, Index, SyncError,
     disk::{FixedSizeFile, unreadable::read_lossy},
     error::{OpenError, io_error},
     format::{
@@ -467,9 +467,7 @@ impl RepairPlan {
             Ok(()) | Err(_) => {}
         }
 
-        let handle = disk
-            .create(&unfinished, self.header.file_bytes, &IoPriority::high())
-            .map_err(failed("create"))?;
+        let handle = disk.create(&unfinished, self.header.file_bytes).map_err(failed("create"))?;
         handle.append_at(0, &[self.header.encode()]).map_err(failed("write"))?;
         let write_position = self.write_blocks(&*handle, entries)?;
         handle.sync().map_err(failed("sync"))?;

@@ -4,10 +4,10 @@
 //! so any thread can run it, a test can inspect it, and the simulator can run half of it and then inject a power
 //! failure. The log issues one write task at a time, and learns what became durable from the [`WriteCompletion`].
 
-use std::sync::Arc;
+use std::{ops::Range, sync::Arc};
 
 use crate::{
-    Disk, Entry, EntryId, FixedSizeFile, Index, IoPriority, OsResource, SyncError,
+    Disk, Entry, EntryId, FixedSizeFile, Index, OsResource, SyncError,
     format::{
         block::{self, ChecksumSalt},
         segment::{self, ActiveSegment, SegmentHeader},
@@ -36,6 +36,8 @@ pub(crate) struct BlockWrite {
     pub(crate) entries_with_crcs: Vec<(Entry, u32)>,
     /// Pages to evict from the page cache before this block is written.
     pub(crate) eviction: Option<PageCacheEvictionRange>,
+    /// The byte range behind this block to fill with zeros.
+    pub(crate) zero_fill: Option<Range<u64>>,
     /// The previous segment, if this block starts a new one.
     pub(crate) closed_segment: Option<ActiveSegment>,
 }
@@ -51,7 +53,6 @@ pub struct WriteCompletion {
 pub struct PreallocateTask {
     pub(crate) disk: Arc<dyn Disk>,
     pub(crate) header: SegmentHeader,
-    pub(crate) priority: IoPriority,
 }
 
 /// A preallocated, unused segment: a header followed by zeros, all synced.
@@ -165,7 +166,10 @@ impl BlockWrite {
             eviction.evict();
         }
         let chunks = block::encode(&self.header, &self.salt, &self.entries_with_crcs, self.alignment);
-        let written = self.handle.append_at(self.salt.position, &chunks);
+        let written = self
+            .handle
+            .append_at(self.salt.position, &chunks)
+            .and_then(|()| self.zero_fill.clone().map_or(Ok(()), |range| self.handle.zero_fill(range)));
         written.map_err(|source| SyncError::new("write", self.handle.name(), source))
     }
 }
@@ -179,15 +183,14 @@ impl WriteCompletion {
 }
 
 impl PreallocateTask {
-    /// Creates the segment: fills it with zeros, writes its header, and syncs both. Blocks until the whole segment is
-    /// written, which takes about four times as long at low priority. An exhausted [`OsResource`] is reported as
-    /// [`PreallocateResult::Exhausted`], not as an error.
+    /// Creates the segment: allocates it, writes its header, and syncs both. Blocks until the disk is done. An
+    /// exhausted [`OsResource`] is reported as [`PreallocateResult::Exhausted`], not as an error.
     ///
     /// # Errors
     /// Returns [`SyncError`] if creating, writing or syncing the file fails for any other reason.
     pub fn run(&self) -> Result<PreallocateResult, SyncError> {
         let name = segment::file_name(self.header.segment_id);
-        let created = self.disk.create(&name, self.header.file_bytes, &self.priority).and_then(|handle| {
+        let created = self.disk.create(&name, self.header.file_bytes).and_then(|handle| {
             match handle.append_at(0, &[self.header.encode()]) {
                 // A copy-on-write file system needs another block for the header.
                 Err(error) if OsResource::from_error(&error).is_some() => {

@@ -28,6 +28,7 @@ pub(crate) mod term_index;
 pub(crate) mod trim;
 pub(crate) mod unsynced_tail;
 mod write_path;
+pub(crate) mod zero_fill;
 
 use std::{ops::Range, sync::Arc};
 
@@ -39,6 +40,7 @@ use preallocate::SpareSegmentPool;
 use sequor_injected_bugs::inject_bug;
 use term_index::TermMap;
 use unsynced_tail::UnsyncedEntries;
+use zero_fill::ZeroFillPolicy;
 
 use crate::{
     DeleteSegmentsTask, Disk, DurableEndTask, Entry, EntryId, Index, LogSettings, OsResource,
@@ -99,6 +101,7 @@ pub struct Log {
     sync_marker_requested: bool,
     spares: SpareSegmentPool,
     page_cache: PageCacheTracker,
+    zero_fill: ZeroFillPolicy,
     votes: VoteTracker,
     durable_end: DurableEndTracker,
     durability: DurabilityTracker,
@@ -160,6 +163,7 @@ impl Log {
             sync_marker_requested: false,
             spares,
             page_cache: PageCacheTracker::default(),
+            zero_fill: ZeroFillPolicy::default(),
             votes,
             durable_end,
             durability: DurabilityTracker::default(),
@@ -589,12 +593,6 @@ impl Log {
     /// At most one such task is in flight, so that segments are used in id order.
     pub fn poll_preallocate(&mut self) -> Option<PreallocateTask> {
         self.spares.next_task(&self.settings)
-    }
-
-    /// Raises the priority of the preallocation in flight. Call this before closing the log, because shutdown waits for
-    /// that task.
-    pub fn raise_preallocation_priority(&self) {
-        self.spares.raise_priority();
     }
 
     /// Limits how many of the most recently written bytes stay in the page cache. The limit should cover everything

@@ -103,12 +103,12 @@ impl PageCacheEvictionRange {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{Disk, IoPriority, disk::memory::MemoryDisk};
+    use crate::{Disk, disk::memory::MemoryDisk};
 
     const MIB: u64 = 1 << 20;
 
     fn test_file(name: &str) -> Arc<dyn FixedSizeFile> {
-        MemoryDisk::default().create(name, 4 * MIB, &IoPriority::high()).unwrap()
+        MemoryDisk::default().create(name, 4 * MIB).unwrap()
     }
 
     /// Returns all pending evictions, as file names and ranges in MiB.

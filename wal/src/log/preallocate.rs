@@ -1,4 +1,4 @@
-//! Preallocates spare segments before the log needs them, so that no append waits for a segment to be zero-filled.
+//! Preallocates spare segments before the log needs them, so that no append waits for a segment to be created.
 //!
 //! Spare segments are also a reserve for when the disk is full, or the process cannot open or map more files. The log
 //! reports the first failed preallocation while the other spare segments are still available. The broker can then
@@ -7,7 +7,7 @@
 use std::{collections::VecDeque, sync::Arc};
 
 use crate::{
-    Disk, IoPriority, LogSettings, OsResource, PreallocateResult, PreallocateTask, SpareSegment,
+    Disk, LogSettings, OsResource, PreallocateResult, PreallocateTask, SpareSegment,
     format::segment::SegmentHeader,
 };
 
@@ -26,8 +26,6 @@ pub(crate) struct SpareSegmentPool {
     preallocating_segment_id: Option<u64>,
     next_segment_id: u64,
     exhausted_resource: Option<OsResource>,
-    /// Priority of the preallocation in flight.
-    priority: IoPriority,
 }
 
 impl SpareSegmentPool {
@@ -50,19 +48,12 @@ impl SpareSegmentPool {
             preallocating_segment_id: None,
             next_segment_id: next,
             exhausted_resource: None,
-            priority: IoPriority::default(),
         }
     }
 
-    /// Takes the next spare segment, and raises the priority of the preallocation in flight.
+    /// Takes the next spare segment.
     pub(crate) fn take(&mut self) -> Option<SpareSegment> {
-        self.raise_priority();
         self.ready_segments.pop_front()
-    }
-
-    /// Raises the priority of the preallocation in flight, because the log may soon need the segment.
-    pub(crate) fn raise_priority(&self) {
-        self.priority.set_high(true);
     }
 
     /// Returns a task to preallocate another segment, if too few are ready and no task is in flight.
@@ -81,14 +72,9 @@ impl SpareSegmentPool {
             incarnation: self.incarnation,
         };
 
-        // Preallocating the last spare segment is not urgent while all others are ready, unless the broker is rejecting
-        // writes until it exists.
-        let is_last =
-            !self.ready_segments.is_empty() && self.ready_segments.len() + 1 == settings.spare_segment_count;
-        self.priority.set_high(!is_last || self.exhausted_resource.is_some());
         self.preallocating_segment_id = Some(self.next_segment_id);
         self.next_segment_id += 1;
-        Some(PreallocateTask { disk: Arc::clone(&self.disk), header, priority: self.priority.clone() })
+        Some(PreallocateTask { disk: Arc::clone(&self.disk), header })
     }
 
     /// Handles the result of the task in flight. `wanted` is the number of spare segments that should be ready.
@@ -126,79 +112,5 @@ impl SpareSegmentPool {
     /// Returns whether at least `wanted` spare segments are ready.
     pub(crate) fn has_ready_spares(&self, wanted: usize) -> bool {
         self.ready_segments.len() >= wanted
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::disk::memory::MemoryDisk;
-
-    /// Preallocates the next spare segment, if one is needed. Returns whether the priority was high before and after
-    /// calling `meanwhile`.
-    fn preallocate_next(
-        spares: &mut SpareSegmentPool,
-        settings: &LogSettings,
-        meanwhile: fn(&mut SpareSegmentPool),
-    ) -> Option<(bool, bool)> {
-        let task = spares.next_task(settings)?;
-        let at_first = task.priority.is_high();
-        meanwhile(spares);
-        let in_the_end = task.priority.is_high();
-        spares.complete_task(task.run().unwrap(), settings.spare_segment_count);
-        Some((at_first, in_the_end))
-    }
-
-    #[test]
-    fn last_spare_has_low_priority_until_another_spare_is_taken() {
-        let settings =
-            LogSettings { segment_bytes: 64 << 10, spare_segment_count: 3, ..LogSettings::default() };
-        let disk: Arc<dyn Disk> = Arc::new(MemoryDisk::default());
-        let mut spares = SpareSegmentPool::new(disk, ([1; 16], [2; 16]), VecDeque::new(), 1);
-        let nothing = |_: &mut SpareSegmentPool| {};
-        let first: Vec<_> =
-            std::iter::from_fn(|| preallocate_next(&mut spares, &settings, nothing)).collect();
-        assert_eq!(first, [(true, true), (true, true), (false, false)]);
-
-        spares.take().unwrap();
-        let take = |spares: &mut SpareSegmentPool| drop(spares.take().unwrap());
-        assert_eq!(
-            preallocate_next(&mut spares, &settings, take),
-            Some((false, true)),
-            "a spare is taken during the preallocation"
-        );
-    }
-
-    #[test]
-    fn priority_is_high_after_disk_full_and_before_shutdown() {
-        let settings =
-            LogSettings { segment_bytes: 64 << 10, spare_segment_count: 2, ..LogSettings::default() };
-        let disk: Arc<dyn Disk> = Arc::new(MemoryDisk::default());
-        let mut spares = SpareSegmentPool::new(disk, ([1; 16], [2; 16]), VecDeque::new(), 1);
-        while preallocate_next(&mut spares, &settings, |_| {}).is_some() {}
-        spares.take().unwrap();
-        assert!(!spares.next_task(&settings).unwrap().priority.is_high());
-
-        let failure =
-            PreallocateResult::Exhausted { resource: OsResource::Disk, file: "segment".into(), bytes: 1 };
-        spares.complete_task(failure, settings.spare_segment_count);
-        assert_eq!(preallocate_next(&mut spares, &settings, |_| {}), Some((true, true)), "the disk was full");
-
-        spares.take().unwrap();
-        let end = |spares: &mut SpareSegmentPool| spares.raise_priority();
-        assert_eq!(
-            preallocate_next(&mut spares, &settings, end),
-            Some((false, true)),
-            "the log is about to close"
-        );
-    }
-
-    #[test]
-    fn single_spare_is_always_preallocated_at_high_priority() {
-        let settings =
-            LogSettings { segment_bytes: 64 << 10, spare_segment_count: 1, ..LogSettings::default() };
-        let disk: Arc<dyn Disk> = Arc::new(MemoryDisk::default());
-        let mut spares = SpareSegmentPool::new(disk, ([1; 16], [2; 16]), VecDeque::new(), 1);
-        assert_eq!(preallocate_next(&mut spares, &settings, |_| {}), Some((true, true)));
     }
 }

@@ -98,6 +98,8 @@ impl Log {
         active.write_position += block::align_up(header.unpadded_bytes(), alignment);
         self.page_cache.record_write(&active.handle, salt.position..active.write_position);
         assert!(active.write_position <= active.header.file_bytes, "a block does not leave its segment");
+        let zero_fill =
+            self.zero_fill.record_block(salt.position..active.write_position, active.header.file_bytes);
         self.written_index = base.index + u64::from(header.entry_count);
         Some(BlockWrite {
             handle: Arc::clone(&active.handle),
@@ -106,6 +108,7 @@ impl Log {
             header,
             entries_with_crcs,
             eviction,
+            zero_fill,
             closed_segment,
         })
     }

@@ -674,7 +674,7 @@ pub(crate) const TIMELINE: Timeline = Timeline(*b"the first lineag");
 #[cfg(test)]
 mod tests {
     use rand_chacha::rand_core::SeedableRng;
-    use sequor_wal::{Disk, IoPriority};
+    use sequor_wal::Disk;
 
     use super::*;
     use crate::world::initial_config;
@@ -747,7 +747,7 @@ mod tests {
 
         // The broker has not applied the entry when its disk fails, which also ends the broker.
         machine.disk.fail_nth_sync(1);
-        assert!(machine.disk.create("a", 512, &IoPriority::high()).is_err() && machine.has_disk_failed());
+        assert!(machine.disk.create("a", 512).is_err() && machine.has_disk_failed());
 
         machine.crash(CrashKind::PowerCut, &mut random);
         assert!(

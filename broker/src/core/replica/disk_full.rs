@@ -4,7 +4,7 @@
 //! the same log, usually on identical machines, so they become full at the same entry. If a full broker stopped, the
 //! whole cluster would stop. The leader normally prevents that state by rejecting appends earlier (`volume.rs`).
 //!
-//! The log preallocates zero-filled segments, so a broker detects the shortage while at least one segment is still
+//! The log preallocates segments, so a broker detects the shortage while at least one segment is still
 //! unused. From then on, the leader rejects client writes. After an election timeout it transfers leadership to a
 //! broker that reports free space, if there is one. A leader with space rejects writes too if every quorum includes a
 //! full follower (`peer_disks.rs`). The remaining space is reserved for essential writes:

@@ -494,16 +494,20 @@ impl File {
         self.read(0, self.size_bytes)
     }
 
-    /// Writes zeros from `end` to the end of its page, as the real disk does. Any data that follows `end` in that page
-    /// is lost, as it would be on the real disk.
-    fn zero_rest_of_page(&mut self, end: usize) {
-        let rest = end.next_multiple_of(PAGE_BYTES).min(self.size_bytes) - end;
+    /// Writes zeros to a range in which the caller expects only zeros. Any data there is lost, as it would be on the
+    /// real disk.
+    fn zero_range(&mut self, position: usize, bytes: usize) {
         let is_used = |(number, at, _): (usize, usize, _)| {
             self.current_sectors[number].iter().skip(at).any(|&byte| byte != 0)
         };
-        if split_by_sector(end, rest).any(is_used) {
-            self.write(end, &vec![0; rest]);
+        if split_by_sector(position, bytes).any(is_used) {
+            self.write(position, &vec![0; bytes]);
         }
+    }
+
+    /// Writes zeros from `end` to the end of its page, as the real disk does.
+    fn zero_rest_of_page(&mut self, end: usize) {
+        self.zero_range(end, end.next_multiple_of(PAGE_BYTES).min(self.size_bytes) - end);
     }
 
     fn sync(&mut self) {
@@ -556,7 +560,7 @@ impl Disk for MemoryDisk {
         Ok(state.file_ids_by_name.keys().filter(|name| !is_temporary(name)).cloned().collect())
     }
 
-    fn create(&self, name: &str, bytes: u64, _priority: &IoPriority) -> io::Result<Arc<dyn FixedSizeFile>> {
+    fn create(&self, name: &str, bytes: u64) -> io::Result<Arc<dyn FixedSizeFile>> {
         let mut state = self.lock();
         state.check_not_crashed(state.crash_generation)?;
         if state.file_ids_by_name.contains_key(name) {
@@ -680,6 +684,13 @@ impl FixedSizeFile for MemoryRegion {
         self.write_at(position, chunks)?;
         let bytes: usize = chunks.iter().map(Bytes::len).sum();
         self.lock()?.files[self.id].zero_rest_of_page(self.checked_position(position, bytes)? + bytes);
+        Ok(())
+    }
+
+    fn zero_fill(&self, range: Range<u64>) -> io::Result<()> {
+        let bytes = usize::try_from(range.end - range.start).expect("within a file in memory");
+        let at = self.checked_position(range.start, bytes)?;
+        self.lock()?.files[self.id].zero_range(at, bytes);
         Ok(())
     }
 

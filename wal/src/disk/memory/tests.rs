@@ -3,7 +3,7 @@
 use super::*;
 
 fn file_with_unsynced_writes(disk: &MemoryDisk) -> Arc<dyn FixedSizeFile> {
-    let region = disk.create("file", 4096, &IoPriority::high()).unwrap();
+    let region = disk.create("file", 4096).unwrap();
     region.write_at(512, &[Bytes::from(vec![1; 1024]), Bytes::from(vec![2; 512])]).unwrap();
     region
 }
@@ -24,7 +24,7 @@ fn a_crash_keeps_or_loses_each_unsynced_sector() {
 #[test]
 fn append_at_zeroes_the_rest_of_the_page() {
     let disk = MemoryDisk::new();
-    let region = disk.create("file", 8192, &IoPriority::high()).unwrap();
+    let region = disk.create("file", 8192).unwrap();
     for at in [1024, 3000, 4096] {
         region.write_at(at, &[Bytes::from_static(b"there")]).unwrap();
     }
