@@ -84,12 +84,7 @@ impl Disk for NullDisk {
         Ok(self.small_files().keys().cloned().collect())
     }
 
-    fn create(
-        &self,
-        name: &str,
-        size_bytes: u64,
-        _priority: &IoPriority,
-    ) -> io::Result<Arc<dyn FixedSizeFile>> {
+    fn create(&self, name: &str, size_bytes: u64) -> io::Result<Arc<dyn FixedSizeFile>> {
         Ok(Arc::new(NullRegion { name: name.into(), size_bytes }))
     }
 

@@ -20,12 +20,9 @@ use std::{
 use bytes::Bytes;
 use criterion::{BatchSize, Criterion, Throughput};
 use rustix::fs::{Mode, OFlags};
-use sequor_wal::{
-    IoPriority,
-    disk::{
-        Disk, FixedSizeFile,
-        mmap::{MmapDisk, map_for_writing},
-    },
+use sequor_wal::disk::{
+    Disk, FixedSizeFile,
+    mmap::{MmapDisk, map_for_writing},
 };
 
 /// Size of the benchmark file in bytes, equal to one log segment.
@@ -109,10 +106,12 @@ fn bench_dir() -> tempfile::TempDir {
     created.expect("the benchmark directory is writable")
 }
 
-/// Creates a zero-filled file the way the log creates a segment, replacing any file with that name.
+/// Creates a file that is zero-filled like a segment with small blocks, replacing any file with that name.
 fn create_zeroed_file(disk: &MmapDisk, name: &str) -> Arc<dyn FixedSizeFile> {
     remove_file(disk, name);
-    disk.create(name, FILE_BYTES as u64, &IoPriority::high()).expect("the disk has space for a segment")
+    let file = disk.create(name, FILE_BYTES as u64).expect("the disk has space for a segment");
+    file.zero_fill(0..file.bytes()).and_then(|()| file.sync()).expect(WRITE_SUCCEEDS);
+    file
 }
 
 fn remove_file(disk: &MmapDisk, name: &str) {

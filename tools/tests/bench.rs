@@ -86,11 +86,45 @@ fn remote_client_adds_a_round_trip_to_each_batch() {
 }
 
 #[test]
+fn fixed_rate_reports_the_latency_of_every_scheduled_record() {
+    let dir = tempfile::tempdir().unwrap();
+    let args =
+        ["--rate", "500", "--size", "1024", "--seconds", "0.2", "--report", dir.path().to_str().unwrap()];
+    let text = stdout_of(bench(&args));
+    assert!(text.contains("p99.9") && text.contains("end-to-end"), "{text}");
+    let [json, percentiles, over_time] = ["results.json", "latency-percentiles.svg", "latency-over-time.svg"]
+        .map(|name| fs::read_to_string(dir.path().join(name)).unwrap());
+    assert!(percentiles.contains("acknowledgement, batch 1") && over_time.contains("max, batch 1"));
+
+    let report: Value = serde_json::from_str(&json).unwrap();
+    assert_eq!(report["rate_results"].as_array().unwrap().len(), 1, "{report}");
+    let row = &report["rate_results"][0];
+    assert_eq!(row["records"], 100, "{row}");
+    assert_eq!(row["end_to_end_over_time"].as_array().unwrap().len(), 50, "{row}");
+    for latency in ["ack", "end_to_end"] {
+        let values =
+            ["p50_ms", "p99_ms", "p999_ms", "max_ms"].map(|name| row[latency][name].as_f64().unwrap());
+        assert!(values[0] > 0.0 && values.is_sorted(), "{row}");
+    }
+}
+
+#[test]
+fn rate_that_is_not_sustained_gives_a_warning() {
+    // No cluster commits and delivers 100 batches within 100 microseconds.
+    let args = ["--rate", "10000000", "--batch", "10", "--seconds", "0.0001", "-o", "json"];
+    let report: Value = serde_json::from_str(&stdout_of(bench(&args))).unwrap();
+    assert_eq!(report["rate_results"][0]["sustained"], false, "{report}");
+    assert_eq!(report["rate_results"][0]["records"], 1000, "{report}");
+    assert!(report["warnings"].to_string().contains("the rate was not sustained"), "{report}");
+}
+
+#[test]
 fn invalid_arguments_are_rejected_before_measuring() {
     for (args, code, expected) in [
         (&["--rtt", "5"][..], 2, "expected a duration such as 5ms"),
         (&["--rtt", "1ms,1s"], 2, "must be at most 400ms"),
         (&["--rtt", "5ms", "--existing"], 2, "cannot be used with"),
+        (&["--rate", "5", "--in-flight", "1"], 2, "cannot be used with"),
         (&["--remote-client"], 2, "--rtt <LIST>"),
         (&["--report", "/dev/null/out"], 1, "cannot write the report /dev/null/out/index.html"),
     ] {

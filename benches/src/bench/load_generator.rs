@@ -11,24 +11,19 @@
 //!   never sent           |                 |             |     those unsent after the grace period are counted
 //! ```
 
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
-use sequor_cli::local_cluster::load_generator::{self, BatchAck, SESSION_TTL};
+use sequor_cli::local_cluster::{
+    load_generator::{self, BatchAck, SESSION_TTL},
+    open_loop::{self, SendSchedule},
+};
 use sequor_cli_common::exit_codes::CliError;
 use sequor_client::{
-    AckFuture, AppendError, Client, Producer,
+    Client, Producer,
     protocol::{batch::BatchBuilder, limits::IN_FLIGHT_BATCHES_MAX},
 };
-use tokio::{sync::mpsc, time::timeout_at};
 
-use super::{
-    open_loop_schedule::{SendSchedule, Timer},
-    parameter_sweep::{LoadMode, SweepPoint},
-};
-
-/// How long an open loop keeps sending overdue requests after the measurement window ends. Longer than a leader
-/// election takes.
-pub(super) const GRACE: Duration = Duration::from_secs(5);
+use super::parameter_sweep::{LoadMode, SweepPoint};
 
 /// The measurement window. The time before it is the warm-up.
 #[derive(Clone, Copy, Debug)]
@@ -70,7 +65,7 @@ impl AppendLoad {
     pub(super) async fn run(
         self,
         window: MeasurementWindow,
-        mut on_ack: impl FnMut(BatchAck),
+        on_ack: impl FnMut(BatchAck),
     ) -> Result<u64, CliError> {
         match self.sweep_point.load_mode {
             LoadMode::InFlight(count) => {
@@ -85,67 +80,22 @@ impl AppendLoad {
                 .await?;
                 Ok(0)
             }
-            LoadMode::Rate(rate) => self.run_open_loop(rate, window, &mut on_ack).await,
-        }
-    }
-
-    async fn send_batch(&self) -> Result<AckFuture, AppendError> {
-        self.producer.send_batch(self.batch.clone()).await
-    }
-
-    /// Sends one batch, or returns `None` if that is not possible before the deadline.
-    async fn send_batch_before(&self, instant: Instant) -> Result<Option<AckFuture>, AppendError> {
-        if Instant::now() >= instant {
-            return Ok(None);
-        }
-        timeout_at(instant.into(), self.send_batch()).await.ok().transpose()
-    }
-
-    /// Runs an open loop, which sends each request at its scheduled time.
-    async fn run_open_loop(
-        &self,
-        rate: u64,
-        window: MeasurementWindow,
-        on_ack: &mut impl FnMut(BatchAck),
-    ) -> Result<u64, CliError> {
-        let timer = Timer::new()?;
-        let (sent_tx, mut sent_rx) = mpsc::unbounded_channel();
-        let pace = SendSchedule::new(Instant::now(), self.sweep_point.records_per_batch, rate);
-        let send = async move {
-            let first = pace.request_count_before(window.start);
-            let end = pace.request_count_before(window.end);
-            for request in 0..end {
-                let intended_at = pace.scheduled_time(request);
-                timer.sleep_until(intended_at).await?;
-                let Some(sent) = self.send_batch_before(window.end + GRACE).await? else {
-                    return Ok(end - request.max(first));
-                };
-                // The channel is closed only if the code that awaits the acknowledgements has failed. That code reports
-                // the error.
-                if sent_tx.send((intended_at, sent)).is_err() {
-                    break;
-                }
+            LoadMode::Rate(rate) => {
+                let schedule = SendSchedule::new(Instant::now(), self.sweep_point.records_per_batch, rate);
+                let sent =
+                    open_loop::send_on_schedule(&self.producer, &self.batch, schedule, window.end, on_ack)
+                        .await?;
+                let first = schedule.request_count_before(window.start);
+                Ok(schedule.request_count_before(window.end) - sent.max(first))
             }
-            Ok(0)
-        };
-
-        let receive = async {
-            while let Some((intended_at, next)) = sent_rx.recv().await {
-                next.await?;
-                on_ack(BatchAck {
-                    sent_at: intended_at,
-                    acked_at: Instant::now(),
-                    record_count: self.sweep_point.records_per_batch,
-                });
-            }
-            Ok::<(), CliError>(())
-        };
-        tokio::try_join!(send, receive).map(|(unsent, ())| unsent)
+        }
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use sequor_broker::testing::Cluster;
 
     use super::*;
@@ -190,6 +140,9 @@ mod tests {
         // The schedule started shortly after `start`, with one request per microsecond.
         assert_eq!(unsent + scheduled, 100_000);
         assert!(unsent > 0, "some were sent, not all: {unsent}");
-        assert!(Instant::now() >= window.end + GRACE, "the load must run until the grace period ends");
+        assert!(
+            Instant::now() >= window.end + open_loop::GRACE,
+            "the load must run until the grace period ends"
+        );
     }
 }

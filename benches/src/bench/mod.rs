@@ -10,7 +10,7 @@
 //! | `failover.rs` | `bench failover`: the time from a leader's death to the next acknowledgement |
 //! | `parameter_sweep.rs` | the parameters of a sweep, and their combinations |
 //! | `target_cluster.rs` | the cluster under test |
-//! | `load_generator.rs`, `open_loop_schedule.rs` | the load generator, and its schedule in an open loop |
+//! | `load_generator.rs` | the load generator, in a closed or an open loop |
 //! | `warm_up_and_measure.rs` | one run of one load on one cluster |
 //! | `latency_recorder.rs`, `resource_usage.rs` | throughput and latency; resource usage |
 //! | `hardware_limits/` | the hardware limits of the host |
@@ -33,7 +33,6 @@ mod hol_blocking;
 mod kv;
 mod latency_recorder;
 mod load_generator;
-mod open_loop_schedule;
 mod output_format;
 mod parameter_sweep;
 mod progress_bar;

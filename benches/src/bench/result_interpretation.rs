@@ -1,17 +1,12 @@
 //! Interprets benchmark results: one sentence of advice per cluster setup, and warnings about unreliable results.
 
+use sequor_cli::local_cluster::open_loop::{GRACE, is_rate_achieved};
 use sequor_cli_common::terminal::humanize::{format_count_with_noun, format_number, format_thousands};
 
-use super::{append_result::AppendBenchResult, load_generator::GRACE, output_format::format_micros};
+use super::{append_result::AppendBenchResult, output_format::format_micros};
 
 /// A batch size is large enough if it reaches this percentage of the best throughput.
 const NEAR_BEST_PERCENT: f64 = 90.0;
-/// An open loop that achieves less than this percentage of its target rate has overloaded the cluster.
-const ACHIEVED_PERCENT: f64 = 99.0;
-/// Number of requests by which an open loop may miss its target, because some are in flight when the measurement window
-/// starts and ends.
-const EDGE_REQUESTS: f64 = 1.0;
-
 /// Minimum number of requests for a meaningful p99.9 latency. With fewer, p99.9 equals the maximum.
 const P999_REQUESTS_MIN: u64 = 1000;
 
@@ -54,8 +49,7 @@ pub(super) fn missed_load_warning(outcome: &AppendBenchResult) -> Option<String>
 /// window, and `completed` the number that completed.
 pub(super) fn missed_rate_warning(scheduled: Option<f64>, completed: u64, unsent: u64) -> Option<String> {
     let scheduled = scheduled?;
-    let is_achieved = completed as f64 + EDGE_REQUESTS >= scheduled * ACHIEVED_PERCENT / 100.0;
-    if is_achieved && unsent == 0 {
+    if is_rate_achieved(scheduled, completed) && unsent == 0 {
         return None;
     }
 

@@ -12,8 +12,7 @@
 //!
 //! The null log has no Raft, framing, checksums, sequence numbers, state or recovery, and is not a usable log. It
 //! receives bytes, stores them three times, and returns a byte count. Anything that a real replicated log adds makes it
-//! slower, so the null log is the baseline for sequor's results. One exception: the null log preallocates segments at
-//! full speed, whereas sequor gives priority to syncs.
+//! slower, so the null log is the baseline for sequor's results.
 //!
 //! | file | contents |
 //! |---|---|

@@ -1,8 +1,7 @@
-//! Preallocated, zero-filled segment files, like sequor's.
+//! Preallocated segment files, like sequor's.
 //!
-//! The null log's segments use sequor's disk code (`MmapDisk::create` writes the zeros and syncs the file and its
-//! directory), segment size and number of spares, and are also created by a separate thread. They differ from sequor's
-//! in two ways: they have no header, because they are never read, and they are created at full speed.
+//! The null log's segments use sequor's disk code, zero-filling, segment size and number of spares, and are also
+//! created by a separate thread. Unlike sequor's, they have no header, because they are never read.
 //!
 //! In in-place mode, a single segment is overwritten repeatedly. This gives an upper bound on the throughput of a log
 //! that has all its space from the start and never needs a new page of memory.
@@ -16,7 +15,7 @@ use std::{
 
 use bytes::Bytes;
 use sequor_cli_common::exit_codes::{CliError, wrap_action_error};
-use sequor_wal::{Disk, FixedSizeFile, IoPriority, LogSettings, PageCacheTracker, disk::mmap::MmapDisk};
+use sequor_wal::{Disk, FixedSizeFile, LogSettings, PageCacheTracker, ZeroFillPolicy, disk::mmap::MmapDisk};
 
 /// Number of recently written bytes that stay in the page cache, as on sequor's followers.
 const CACHED_BYTES: u64 = 8 << 20;
@@ -35,6 +34,7 @@ pub(crate) struct SegmentAllocator {
     /// Tracks written pages in order to evict them from the page cache, as on a sequor follower. The data is never
     /// read.
     page_cache: PageCacheTracker,
+    zero_fill: ZeroFillPolicy,
 }
 
 impl SegmentAllocator {
@@ -69,8 +69,10 @@ impl SegmentAllocator {
     pub(crate) fn open_single_segment(directory: &Path, bytes: u64) -> Result<Self, CliError> {
         let created = MmapDisk::open(directory)
             .map_err(wrap_action_error("use the directory of the log"))?
-            .create(&segment_file_name(1), bytes, &IoPriority::high());
+            .create(&segment_file_name(1), bytes);
         let active = created.map_err(wrap_action_error("create a segment"))?;
+        let filled = active.zero_fill(0..bytes).and_then(|()| active.sync());
+        filled.map_err(wrap_action_error("fill a segment"))?;
         load_into_page_cache(&*active).map_err(wrap_action_error("read a segment"))?;
         Ok(Self::new(active, None))
     }
@@ -90,6 +92,7 @@ impl SegmentAllocator {
             alignment: alignment.into(),
             zero_padding,
             page_cache,
+            zero_fill: ZeroFillPolicy::default(),
         }
     }
 
@@ -117,9 +120,12 @@ impl SegmentAllocator {
 
         let written = match self.spare_segments_rx {
             Some(_) => {
-                self.page_cache
-                    .record_write(&self.active_segment, self.write_position..self.write_position + padded);
-                self.active_segment.append_at(self.write_position, &chunks)
+                let block = self.write_position..self.write_position + padded;
+                self.page_cache.record_write(&self.active_segment, block.clone());
+                let zeros = self.zero_fill.record_block(block, self.active_segment.bytes());
+                self.active_segment
+                    .append_at(self.write_position, &chunks)
+                    .and_then(|()| zeros.map_or(Ok(()), |range| self.active_segment.zero_fill(range)))
             }
             None => self.active_segment.write_at(self.write_position, &chunks),
         };
@@ -153,7 +159,7 @@ fn run_preallocation_loop(
     segment_tx: &mpsc::SyncSender<Arc<dyn FixedSizeFile>>,
 ) {
     for number in 1_u64.. {
-        match disk.create(&segment_file_name(number), bytes, &IoPriority::high()) {
+        match disk.create(&segment_file_name(number), bytes) {
             Ok(region) => {
                 // The receiver waits only for the first few signals.
                 let _ignored = created.send(());

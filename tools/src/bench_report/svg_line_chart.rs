@@ -83,6 +83,8 @@ type DrawResult = Result<(), DrawingAreaErrorKind<std::io::Error>>;
 pub enum AxisScale {
     /// A logarithmic scale.
     Log,
+    /// A linear scale. The last tick must be positive.
+    Linear,
     /// A categorical scale: values are evenly spaced, with one position each.
     Categorical,
 }
@@ -146,6 +148,7 @@ impl XAxis {
     fn coordinate(&self, value: f64) -> f64 {
         match self.scale {
             AxisScale::Log => value.max(f64::MIN_POSITIVE),
+            AxisScale::Linear => 10_f64.powf(value / self.ticks.last().map_or(1.0, |(last, _)| *last)),
             AxisScale::Categorical => {
                 10_f64.powi(self.ticks.iter().position(|(tick, _)| *tick == value).unwrap_or(0) as i32)
             }

@@ -52,6 +52,13 @@ pub(crate) struct LoadParams {
     pub(crate) added_latency: NetworkLatency,
 }
 
+impl LoadParams {
+    /// Returns how long the load runs before the measurement starts.
+    pub(crate) fn warm_up_duration(self) -> Duration {
+        self.duration.mul_f64(WARM_UP_SHARE) + self.added_latency.slow_start_duration()
+    }
+}
+
 /// The result of one measurement.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize)]
 pub(crate) struct BenchRow {
@@ -132,7 +139,7 @@ pub(crate) async fn measure_load(client: &Client, load: LoadParams) -> Result<Be
         .await?;
         Ok::<_, AppendError>((latencies, start.elapsed()))
     };
-    run_for(load.duration.mul_f64(WARM_UP_SHARE) + load.added_latency.slow_start_duration()).await?;
+    run_for(load.warm_up_duration()).await?;
     let (latencies, elapsed) = run_for(load.duration).await?;
     Ok(BenchRow::new(load, latencies, elapsed))
 }

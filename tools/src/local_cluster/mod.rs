@@ -8,6 +8,7 @@ pub mod dev;
 pub mod load_generator;
 pub mod network_emulator;
 pub mod network_latency;
+pub mod open_loop;
 pub mod process_stats;
 pub(crate) mod quickstart;
 pub mod work_dir;

@@ -58,7 +58,7 @@ const METHOD: &str = "Each load runs in its own session: first a warm-up, then a
 
 const COSTS: &str = "Summed over all brokers. A cycle is one group commit: the single log entry that one event-loop \
     iteration of the leader proposes. Log and disk bytes are per broker and per byte of record values. Disk bytes \
-    include the preallocation of segments.";
+    include the zeros that are written ahead of small blocks.";
 
 fn settings_rows(sweep_results: &SweepResults) -> Vec<(&'static str, String)> {
     let settings = &sweep_results.settings;

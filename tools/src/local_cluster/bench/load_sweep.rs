@@ -2,14 +2,21 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
+use clap::builder::ArgPredicate;
 use indicatif::ProgressBar;
-use sequor_cli_common::{exit_codes::CliError, terminal::humanize::format_count_with_noun};
+use sequor_cli_common::{
+    exit_codes::CliError,
+    terminal::humanize::{format_count_with_noun, format_thousands},
+};
 use sequor_client::{
     Client,
     protocol::limits::{BATCH_RECORDS_MAX, IN_FLIGHT_BATCHES_MAX},
 };
 
-use super::progress_bar;
+use super::{
+    end_to_end::{self, RateRow},
+    progress_bar,
+};
 use crate::local_cluster::{
     load_generator::{self, BenchRow, LoadParams},
     network_latency::NetworkLatency,
@@ -17,13 +24,16 @@ use crate::local_cluster::{
 
 /// Maximum record size in bytes.
 const RECORD_BYTES_MAX: u64 = 512 << 10;
+/// Maximum rate in records per second.
+const RATE_MAX: u64 = 100_000_000;
 /// Maximum duration of one measurement in seconds.
 const SECONDS_MAX: f64 = 3600.0;
 
 #[derive(Debug, clap::Args)]
 pub(super) struct BenchSweepArgs {
-    /// Batch sizes to measure, in records.
+    /// Batch sizes to measure, in records. With --rate, the default is 1.
     #[arg(long, value_name = "LIST", value_delimiter = ',', default_value = "1,10,100,1000",
+          default_value_if("rate", ArgPredicate::IsPresent, "1"),
           value_parser = clap::value_parser!(u64).range(1..=BATCH_RECORDS_MAX as u64))]
     batch: Vec<u64>,
 
@@ -31,6 +41,11 @@ pub(super) struct BenchSweepArgs {
     #[arg(long, value_name = "LIST", value_delimiter = ',', default_value = "1,16",
           value_parser = clap::value_parser!(u64).range(1..=IN_FLIGHT_BATCHES_MAX as u64))]
     in_flight: Vec<u64>,
+
+    /// Send this many records per second on a fixed schedule, and measure the latency from the producer to a reader.
+    #[arg(long, value_name = "N", conflicts_with = "in_flight",
+          value_parser = clap::value_parser!(u64).range(1..=RATE_MAX))]
+    pub(super) rate: Option<u64>,
 
     /// Record size in bytes.
     #[arg(long, value_name = "BYTES", default_value_t = 128,
@@ -71,10 +86,31 @@ impl BenchSweepArgs {
         Ok(rows)
     }
 
+    /// Measures every load at `rate` records per second, then closes the clients.
+    pub(super) async fn measure_loads_at_rate(
+        &self,
+        (writer, reader): (Client, Client),
+        rate: u64,
+        read_timeout: Duration,
+        latency: NetworkLatency,
+        progress: &ProgressBar,
+    ) -> Result<Vec<RateRow>, CliError> {
+        let mut rows = Vec::new();
+        for load in self.load_combinations(latency) {
+            rows.push(Box::pin(end_to_end::measure_rate(&writer, &reader, load, rate, read_timeout)).await?);
+            progress.inc(1);
+        }
+        writer.close_without_flush().await;
+        reader.close_without_flush().await;
+        Ok(rows)
+    }
+
     /// Returns the distinct loads, ordered by batches in flight and then by batch size.
     fn load_combinations(&self, added_latency: NetworkLatency) -> Vec<LoadParams> {
-        let pairs =
-            self.in_flight.iter().flat_map(|in_flight| self.batch.iter().map(|batch| (*in_flight, *batch)));
+        // In an open loop, only the schedule should limit the rate.
+        let counts =
+            if self.rate.is_some() { vec![IN_FLIGHT_BATCHES_MAX as u64] } else { self.in_flight.clone() };
+        let pairs = counts.iter().flat_map(|in_flight| self.batch.iter().map(|batch| (*in_flight, *batch)));
         let load = |(in_flight, records_per_batch)| LoadParams {
             records_per_batch,
             batches_in_flight: usize::try_from(in_flight).expect("clap limits the range"),
@@ -87,8 +123,9 @@ impl BenchSweepArgs {
 
     /// Describes what all loads have in common.
     pub(super) fn describe_shared_params(&self) -> String {
+        let rate = self.rate.map(|rate| format!(" at {}/s", format_thousands(rate))).unwrap_or_default();
         format!(
-            "records of {}, {} s per result",
+            "records of {}{rate}, {} s per result",
             format_count_with_noun(self.size, "byte"),
             self.seconds.as_secs_f64()
         )

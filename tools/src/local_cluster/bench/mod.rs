@@ -3,12 +3,15 @@
 //! | file | contents |
 //! |---|---|
 //! | `load_sweep.rs` | the loads that are measured on each cluster |
+//! | `end_to_end.rs`, `end_to_end_report.rs` | `--rate`: the latency from a producer to a reader; its output |
 //! | `tables.rs` | the tables of the results |
 //! | `report.rs` | the output: text, JSON, the chart and the page |
 //!
 //! Each round-trip time gets a new cluster, because the brokers' timeouts depend on it. All other benchmarks are in
 //! `sequor-lab bench`.
 
+mod end_to_end;
+mod end_to_end_report;
 mod load_sweep;
 mod report;
 mod tables;
@@ -29,6 +32,7 @@ use sequor_cli_common::{
     signals::ShutdownSignalListener,
     terminal::{buffered_stdout, sanitize::sanitize_path, shell_quoting, stderr},
 };
+use sequor_client::Client;
 
 use self::{load_sweep::BenchSweepArgs, report::BenchReport};
 use crate::{
@@ -57,11 +61,16 @@ With --rtt, a proxy delays the traffic between the brokers. A commit takes one r
 in flight commits at most 1/RTT batches per second. The table shows the records per second beside this limit, and the \
 share of it that the smallest batch size reaches.
 
+With --rate, a producer sends regardless of acknowledgements (open loop), and a reader tails the log and checks that \
+it gets every record once and in order. Latency counts from a record's scheduled send time, so it includes any \
+backlog. If the reader gets less than 99 % of the rate, the output starts with a warning.
+
 Examples:
   sequor bench
   sequor bench --rtt 1ms,5ms,30ms --report out
   sequor bench --rtt 30ms,200ms --remote-client --in-flight 1,16
   sequor bench --batch 1,100 --in-flight 1,16,64 --size 512 --seconds 10
+  sequor bench --rate 5000 --size 1024 --seconds 60 --report out
   sequor --context demo/context.toml bench --existing -o json")]
 pub(crate) struct BenchArgs {
     #[command(flatten)]
@@ -75,7 +84,7 @@ pub(crate) struct BenchArgs {
     #[arg(long, requires = "rtt")]
     remote_client: bool,
 
-    /// Write a chart (throughput.svg), a page (index.html) and the results (results.json) into this directory.
+    /// Write the charts (SVG), a page (index.html) and the results (results.json) into this directory.
     #[arg(long, value_name = "DIR", value_hint = ValueHint::DirPath)]
     report: Option<PathBuf>,
 
@@ -101,7 +110,14 @@ pub(crate) async fn run(args: BenchArgs, global: &GlobalArgs) -> Result<(), CliE
     let machine = HostInfo::read(logs_dir.as_deref());
     let command = quoted_command_line();
     let setup = args.describe_setup();
-    let mut report = BenchReport { warnings: Vec::new(), command, setup, machine, results: Vec::new() };
+    let mut report = BenchReport {
+        warnings: Vec::new(),
+        command,
+        setup,
+        machine,
+        results: Vec::new(),
+        rate_results: Vec::new(),
+    };
     report
         .machine
         .reliability_warnings()
@@ -117,8 +133,8 @@ pub(crate) async fn run(args: BenchArgs, global: &GlobalArgs) -> Result<(), CliE
         OutputFormat::Json => report.render_json(),
     })?;
     let Some(dir) = &args.report else { return Ok(()) };
-    let (chart, page) = report.write_files(dir)?;
-    args.print_message(&format!("\nWrote {} and {}", sanitize_path(&chart), sanitize_path(&page)))
+    let page = report.write_files(dir)?;
+    args.print_message(&format!("\nWrote the report to {}", sanitize_path(&page)))
 }
 
 /// Measures every load at every round-trip time, and adds the results to the report.
@@ -132,18 +148,40 @@ async fn measure_all_rtts(
     let progress = args.sweep.progress_bar(rtts.len());
     for rtt in rtts {
         let latency = NetworkLatency { rtt, remote_client: args.remote_client };
-        let rows = if args.existing {
-            args.sweep.measure_loads(connection::connect(global).await?, latency, &progress).await?
-        } else {
-            let dir = WorkDir::new(args.kept_cluster_dir(rtt), "sequor-bench-")?;
-            let (cluster, client) =
-                BenchCluster::start(dir.path(), BROKER_COUNT, latency, &[], global).await?;
-            if let Some(warning) = cluster.wait_until_disks_idle().await {
+        // The cluster is declared after its directory, so it stops before the directory is removed.
+        let dir = (!args.existing)
+            .then(|| WorkDir::new(args.kept_cluster_dir(rtt), "sequor-bench-"))
+            .transpose()?;
+        let (cluster, client) = match &dir {
+            None => (None, connection::connect(global).await?),
+            Some(dir) => {
+                let (cluster, client) =
+                    BenchCluster::start(dir.path(), BROKER_COUNT, latency, &[], global).await?;
+                if let Some(warning) = cluster.wait_until_disks_idle().await {
+                    progress.suspend(|| args.print_and_record_warning(report, warning))?;
+                }
+                (Some(cluster), client)
+            }
+        };
+        let Some(rate) = args.sweep.rate else {
+            report.results.extend(args.sweep.measure_loads(client, latency, &progress).await?);
+            continue;
+        };
+
+        // The reader has its own connection, as a separate program would.
+        let reader = match &cluster {
+            None => connection::connect(global).await?,
+            Some(cluster) => Client::connect(&cluster.client_config).await?,
+        };
+        let timeout = global.request_timeout.get()?;
+        for row in
+            args.sweep.measure_loads_at_rate((client, reader), rate, timeout, latency, &progress).await?
+        {
+            if let Some(warning) = row.overload_warning() {
                 progress.suspend(|| args.print_and_record_warning(report, warning))?;
             }
-            args.sweep.measure_loads(client, latency, &progress).await?
-        };
-        report.results.extend(rows);
+            report.rate_results.push(row);
+        }
     }
 
     progress.finish_and_clear();

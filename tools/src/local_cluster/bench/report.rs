@@ -1,4 +1,4 @@
-//! The results of `sequor bench` as text, as JSON, and as a report with a chart.
+//! The results of `sequor bench` as text, as JSON, and as a report with charts.
 
 use std::path::{Path, PathBuf};
 
@@ -8,7 +8,11 @@ use sequor_cli_common::{
 };
 use serde::Serialize;
 
-use super::tables::{self, ResultTable, format_rtt, rtt_limit_formula};
+use super::{
+    end_to_end::RateRow,
+    end_to_end_report,
+    tables::{self, ResultTable, format_rtt, rtt_limit_formula},
+};
 use crate::{
     bench_report::{
         self, PAGE_FILE,
@@ -19,8 +23,10 @@ use crate::{
     local_cluster::load_generator::BenchRow,
 };
 
-/// File name of the chart. Other pages embed the chart by this name.
+/// File name of the throughput chart. Other pages embed the chart by this name.
 const CHART_FILE: &str = "throughput.svg";
+const PERCENTILE_CHART_FILE: &str = "latency-percentiles.svg";
+const TIME_CHART_FILE: &str = "latency-over-time.svg";
 const JSON_FILE: &str = "results.json";
 
 /// The results of `sequor bench`, with everything that is needed to interpret them.
@@ -34,7 +40,11 @@ pub(super) struct BenchReport {
     pub(super) setup: String,
     pub(super) machine: HostInfo,
     /// The measurements, ordered by round-trip time, batches in flight and batch size.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(super) results: Vec<BenchRow>,
+    /// The measurements of `--rate`, which replace `results`.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(super) rate_results: Vec<RateRow>,
 }
 
 impl BenchReport {
@@ -53,11 +63,38 @@ impl BenchReport {
         serde_json::to_string(self).expect("the results serialize to JSON") + "\n"
     }
 
-    /// Writes the JSON, the chart and the page into a prepared directory. Returns the paths of the chart and the page.
-    pub(super) fn write_files(&self, dir: &Path) -> Result<(PathBuf, PathBuf), CliError> {
+    /// Writes the JSON, the charts and the page into a prepared directory. Returns the path of the page.
+    pub(super) fn write_files(&self, dir: &Path) -> Result<PathBuf, CliError> {
         bench_report::write_report_file(dir, JSON_FILE, &self.render_json())?;
-        let chart = bench_report::write_report_file(dir, CHART_FILE, &self.throughput_chart().render_svg())?;
-        Ok((chart, bench_report::write_report_file(dir, PAGE_FILE, &self.render_html())?))
+        for (file, chart) in self.charts() {
+            bench_report::write_report_file(dir, file, &chart.render_svg())?;
+        }
+        bench_report::write_report_file(dir, PAGE_FILE, &self.render_html())
+    }
+
+    /// Returns the charts with their file names.
+    fn charts(&self) -> Vec<(&'static str, Chart)> {
+        let rows = &self.rate_results;
+        if rows.is_empty() {
+            return vec![(CHART_FILE, self.throughput_chart())];
+        }
+        let chart = |title: &str, (x_axis, lines): (XAxis, Vec<DataSeries>)| Chart {
+            warnings: self.warnings.clone(),
+            title: title.to_owned(),
+            subtitle_lines: vec![self.setup.clone(), self.describe_host()],
+            x_axis,
+            y_title: "latency (ms)".to_owned(),
+            format_y_tick: format_number,
+            lines,
+        };
+        vec![
+            (PERCENTILE_CHART_FILE, chart("Latency by percentile", end_to_end_report::percentile_plot(rows))),
+            (TIME_CHART_FILE, chart("End-to-end latency over time", end_to_end_report::time_plot(rows))),
+        ]
+    }
+
+    fn describe_host(&self) -> String {
+        format!("Host: {}, {} CPUs", self.machine.processor, self.machine.processors)
     }
 
     fn has_added_rtt(&self) -> bool {
@@ -65,14 +102,19 @@ impl BenchReport {
     }
 
     fn latency_table(&self) -> ResultTable {
+        if !self.rate_results.is_empty() {
+            return end_to_end_report::percentile_table(&self.rate_results);
+        }
         let caption = "Throughput; p50 and p99 are the commit latency of a batch:";
         tables::latency_table(caption.to_owned(), &self.results)
     }
 
     fn render_html(&self) -> String {
         let mut page = HtmlPage::new("sequor bench", &self.warnings);
-        // The page already starts with the warnings.
-        page.add_chart(&Chart { warnings: Vec::new(), ..self.throughput_chart() });
+        for (_, chart) in self.charts() {
+            // The page already starts with the warnings.
+            page.add_chart(&Chart { warnings: Vec::new(), ..chart });
+        }
         page.add_heading("Results");
 
         let by_rtt = if self.has_added_rtt() { tables::throughput_tables(&self.results) } else { Vec::new() };
@@ -120,7 +162,7 @@ impl BenchReport {
 
         let ticks = curves[0].iter().map(|row| (row.batch as f64, format_thousands(row.batch))).collect();
         let mut title = "Append throughput by batch size".to_owned();
-        let mut host = format!("Host: {}, {} CPUs", self.machine.processor, self.machine.processors);
+        let mut host = self.describe_host();
         if self.has_added_rtt() {
             title += " and round-trip time (RTT)";
             host += "; a proxy emulates the network";
@@ -149,6 +191,7 @@ mod tests {
             setup: String::new(),
             machine: HostInfo::read(None),
             results,
+            rate_results: Vec::new(),
         }
     }
 
