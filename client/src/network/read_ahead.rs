@@ -21,9 +21,9 @@ const UNCONSUMED_BYTES_MAX: usize = 4 << 20;
 const UNCONSUMED_KIB_MAX: usize = UNCONSUMED_BYTES_MAX >> 10;
 /// How long a delivery waits for room before its stream is closed.
 const STALL_TIMEOUT: Duration = Duration::from_secs(1);
-/// The same for the first snapshot of a watch. The next stream repeats the whole snapshot, so each stall doubles this
-/// time, until the application is fast enough for it.
-const SNAPSHOT_STALL_TIMEOUT: Duration = Duration::from_secs(10);
+/// The same within a snapshot or a revision. The next stream repeats all of it, so each stall doubles this time, until
+/// the application is fast enough.
+const PARTIAL_STALL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Returns the KiB that a delivery counts as.
 fn counted_kib(bytes: usize) -> usize {
@@ -64,13 +64,13 @@ pub(crate) struct ReadAhead {
     budget: Option<ReadAheadBudget>,
     /// The memory for the first delivery after a stall, which must not wait again.
     reserved: Mutex<Option<OwnedSemaphorePermit>>,
-    stalled_snapshot_count: AtomicU32,
+    partial_stall_count: AtomicU32,
 }
 
 impl ReadAhead {
     pub(crate) fn new(budget: Option<ReadAheadBudget>) -> Self {
         let permits = Arc::new(Semaphore::new(UNCONSUMED_KIB_MAX));
-        Self { permits, budget, reserved: Mutex::default(), stalled_snapshot_count: 0.into() }
+        Self { permits, budget, reserved: Mutex::default(), partial_stall_count: 0.into() }
     }
 
     fn reserved(&self) -> MutexGuard<'_, Option<OwnedSemaphorePermit>> {
@@ -107,15 +107,15 @@ impl ReadAhead {
         DeliveryPermit { _own: own, _shared: Some(shared) }
     }
 
-    /// Returns how long a delivery may wait for room.
-    pub(crate) fn stall_timeout(&self, is_in_snapshot: bool) -> Duration {
-        let factor = 2_u32.saturating_pow(self.stalled_snapshot_count.load(Ordering::Relaxed));
-        if is_in_snapshot { SNAPSHOT_STALL_TIMEOUT * factor } else { STALL_TIMEOUT }
+    /// Returns how long a delivery may wait for room. `is_partial` says that it continues a snapshot or a revision.
+    pub(crate) fn stall_timeout(&self, is_partial: bool) -> Duration {
+        let factor = 2_u32.saturating_pow(self.partial_stall_count.load(Ordering::Relaxed));
+        if is_partial { PARTIAL_STALL_TIMEOUT * factor } else { STALL_TIMEOUT }
     }
 
     /// Waits until the application has consumed all deliveries, and reserves memory for the one that was dropped.
     pub(crate) async fn wait_until_resumable(&self, stall: Stall) {
-        self.stalled_snapshot_count.fetch_add(stall.is_in_snapshot.into(), Ordering::Relaxed);
+        self.partial_stall_count.fetch_add(stall.is_partial.into(), Ordering::Relaxed);
         *self.reserved() = None;
         drop(acquire(&self.permits, UNCONSUMED_KIB_MAX).await);
         if let Some(budget) = self.budget.as_ref().filter(|_| counted_kib(stall.dropped_bytes) > 1) {
@@ -131,7 +131,7 @@ impl ReadAhead {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Stall {
     pub(crate) dropped_bytes: usize,
-    pub(crate) is_in_snapshot: bool,
+    pub(crate) is_partial: bool,
 }
 
 async fn acquire(semaphore: &Arc<Semaphore>, count: usize) -> OwnedSemaphorePermit {
@@ -164,7 +164,7 @@ mod tests {
     fn resumed_subscription_does_not_wait_for_memory_again() {
         let budget = ReadAheadBudget::new(2 << 20);
         let [resumed, other] = [(); 2].map(|()| ReadAhead::new(Some(budget.clone())));
-        let stall = Stall { dropped_bytes: DELIVERY_BYTES, is_in_snapshot: false };
+        let stall = Stall { dropped_bytes: DELIVERY_BYTES, is_partial: false };
         let unread = admit_all(&resumed, DELIVERY_BYTES);
         assert!(resumed.wait_until_resumable(stall).now_or_never().is_none());
         drop(unread);

@@ -101,10 +101,9 @@ impl SubscriptionTask {
 
     async fn admit(&self, response: &Response, progress: &StreamProgress) -> Result<DeliveryPermit, Stall> {
         let bytes = self.read_ahead.buffered_bytes(response);
-        let StreamProgress { is_in_snapshot, .. } = *progress;
-        let admitted =
-            timeout(self.read_ahead.stall_timeout(is_in_snapshot), self.read_ahead.admit(bytes)).await;
-        admitted.or(Err(Stall { dropped_bytes: bytes, is_in_snapshot }))
+        let StreamProgress { is_partial, .. } = *progress;
+        let admitted = timeout(self.read_ahead.stall_timeout(is_partial), self.read_ahead.admit(bytes)).await;
+        admitted.or(Err(Stall { dropped_bytes: bytes, is_partial }))
     }
 }
 
@@ -112,14 +111,15 @@ impl SubscriptionTask {
 #[derive(Default)]
 struct StreamProgress {
     has_started: bool,
-    is_in_snapshot: bool,
+    /// Whether a watch is within a snapshot or a revision, which a new stream repeats from its start.
+    is_partial: bool,
 }
 
 impl StreamProgress {
     fn advance(&mut self, response: &Response) {
         self.has_started = true;
         if let Response::Changes(changes) = response {
-            self.is_in_snapshot = (self.is_in_snapshot || changes.starts_snapshot) && changes.until.is_none();
+            self.is_partial = changes.until.is_none();
         }
     }
 }
