@@ -230,7 +230,7 @@ pub(super) fn observe(ctx: CallContext, request: QueueRequest) -> EtcdMessageStr
     stream::once(observed).try_flatten().boxed()
 }
 
-/// Follows an election as etcd does. It keeps no candidates in memory, because one user can have thousands of observers.
+/// Follows an election as etcd does. It keeps no candidates in memory, because a user can have many observers.
 struct ElectionObserver {
     ctx: CallContext,
     head_request: RangeRequest,
