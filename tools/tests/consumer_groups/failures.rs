@@ -186,10 +186,10 @@ fn run_until_the_end_gives_up_on_a_command_that_fails_without_a_record() {
 fn paused_member_commits_an_acknowledgement_that_has_arrived_in_time() {
     let cluster = Cluster::start_single();
     append(&cluster, "orders", "a\n");
-    // The command acknowledges at once, while it has stopped its member for longer than the timeout.
+    // The command stops its idle member for longer than the timeout, and acknowledges during that time.
     let command = r#"read record || exit 0
         until test -s member.pid; do sleep 0.1; done
-        kill -STOP "$(cat member.pid)"; echo '{"ack":0,"results":["done"]}'
+        sleep 0.2; kill -STOP "$(cat member.pid)"; sleep 0.5; echo '{"ack":0,"results":["done"]}'
         sleep 3; kill -CONT "$(cat member.pid)"; cat"#;
     let run = ["consumer", "run", "g", "--producer", "orders", "--until-end", "--max-attempts", "1"];
     let run = [&run[..], &["--timeout", "3s", "--", "sh", "-c", command]].concat();
