@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Runs a benchmark against three brokers, each with its disk writes capped by a cgroup. Requires root.
 
-    benches/perf/disk_writes.py target/release -- sequor-lab bench append --existing --batch 1 --size 1024 --rate 5000
+    benches/perf/disk_writes.py target/release -- sequor bench --existing --rate 5000 --size 1024 --seconds 130
 
 The command finds the cluster in SEQUOR_CONTEXT, and the build in its PATH. TMPDIR must be on a disk.
 """
