@@ -430,6 +430,33 @@ fn too_small_disk_fails_immediately_and_creates_nothing() {
     assert!(output.stdout.is_empty(), "no ready line is printed");
 }
 
+/// Appends 2 MB in a private network namespace whose loopback interface has the MTU of Ethernet, and prints the status.
+const APPEND_AT_ETHERNET_MTU: &str = r#"ip link set lo mtu 1500 up || exit 77
+"$SEQUOR" dev --brokers 1 --detach || exit
+trap '"$SEQUOR" dev --stop' EXIT
+seq -f %0999.0f 2000 | "$SEQUOR" append > /dev/null && "$SEQUOR" status -o json"#;
+
+#[test]
+#[cfg_attr(any(not(target_os = "linux"), sequor_portable), ignore = "only Linux reports the path MTU")]
+fn packets_fill_the_mtu_of_a_small_loopback_interface() {
+    let working_dir = tempfile::tempdir().unwrap();
+    let mut shell = Command::new("unshare");
+    shell
+        .args(["--map-root-user", "--net", "sh", "-c", APPEND_AT_ETHERNET_MTU])
+        .current_dir(working_dir.path());
+    let output = shell.env("SEQUOR", env!("CARGO_BIN_EXE_sequor")).stdin(Stdio::null()).output().unwrap();
+    let stderr = stderr_of(&output);
+    if output.status.code() == Some(77) || stderr.starts_with("unshare: ") {
+        return mark_skipped(&format!("a network namespace is not permitted here: {stderr}"));
+    }
+
+    assert!(output.status.success(), "{stderr}");
+    let status: Value = serde_json::from_slice(&output.stdout).unwrap();
+    let counter = |name: &str| status["brokers"][0]["counters"][name].as_u64().unwrap();
+    let mean_bytes = counter("bytes_received") / counter("datagrams_received");
+    assert!((1250..=1472).contains(&mean_bytes), "{status}");
+}
+
 #[test]
 fn settings_apply_to_all_brokers() {
     let working_dir = tempfile::tempdir().unwrap();

@@ -1,6 +1,6 @@
 //! The socket options that differ between operating systems.
 
-use std::io;
+use std::{io, net::SocketAddr};
 
 use socket2::Socket;
 
@@ -24,6 +24,25 @@ pub(crate) fn limit_unsent_bytes(socket: &Socket, bytes: u32) -> io::Result<()> 
 #[cfg(any(not(target_os = "linux"), sequor_portable))]
 pub(crate) fn limit_unsent_bytes(_socket: &Socket, _bytes: u32) -> io::Result<()> {
     Err(io::ErrorKind::Unsupported.into())
+}
+
+/// Returns the kernel's path MTU for `to` in bytes, or `None` if there is no route. Sends nothing.
+#[cfg(all(target_os = "linux", not(sequor_portable)))]
+#[must_use]
+pub fn known_path_mtu(to: SocketAddr) -> Option<u32> {
+    use rustix::net::sockopt::{ip_mtu, ipv6_mtu};
+    use socket2::{Domain, Type};
+
+    let socket = Socket::new(Domain::for_address(to), Type::DGRAM, None).ok()?;
+    socket.connect(&to.into()).ok()?;
+    if to.is_ipv4() { ip_mtu(&socket) } else { ipv6_mtu(&socket) }.ok()
+}
+
+/// Returns `None`, because only Linux reports the path MTU.
+#[cfg(any(not(target_os = "linux"), sequor_portable))]
+#[must_use]
+pub fn known_path_mtu(_to: SocketAddr) -> Option<u32> {
+    None
 }
 
 #[cfg(test)]

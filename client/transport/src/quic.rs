@@ -15,7 +15,7 @@
 
 use std::{
     io,
-    net::{Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs, UdpSocket},
+    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs, UdpSocket},
     sync::Arc,
     time::Duration,
 };
@@ -23,6 +23,7 @@ use std::{
 use quinn::{AckFrequencyConfig, EndpointConfig, MtuDiscoveryConfig, TransportConfig, VarInt};
 use socket2::{Domain, Protocol, Socket, Type};
 
+pub use crate::platform::known_path_mtu;
 use crate::{congestion::CongestionControl, platform};
 
 /// The default upper bound for path MTU discovery, as a UDP payload size in bytes.
@@ -152,8 +153,10 @@ pub fn direct_transport_config(
     discovery.upper_bound(mtu);
     if other.ip().is_loopback() {
         // On loopback, probe the largest MTU first, which nearly always works. Probing eight smaller sizes first would
-        // make up half the cost of a short connection.
-        discovery.minimum_change((mtu - MTU_RANGE.start()) / 2 + 1);
+        // make up half the cost of a short connection. If that probe fails, the search ends at 1,200 bytes, so the
+        // probe must fit the interface.
+        let largest = path_payload_bytes(other).map_or(mtu, |bytes| clamp_mtu(bytes.min(mtu)));
+        discovery.upper_bound(largest).minimum_change((largest - MTU_RANGE.start()) / 2 + 1);
     }
 
     let (stream, connection, streams) = match profile {
@@ -189,6 +192,18 @@ pub fn direct_transport_config(
         .max_idle_timeout(Some(idle))
         .keep_alive_interval(Some(KEEP_ALIVE));
     Arc::new(config)
+}
+
+/// Returns the size in bytes of the IP and UDP headers of a datagram to `to`.
+#[must_use]
+pub fn header_bytes(to: IpAddr) -> u32 {
+    if to.is_ipv4() { 28 } else { 48 }
+}
+
+/// Returns the largest UDP payload in bytes that fits the kernel's path MTU for `to`.
+fn path_payload_bytes(to: SocketAddr) -> Option<u16> {
+    let bytes = known_path_mtu(to)?.saturating_sub(header_bytes(to.ip()));
+    Some(u16::try_from(bytes).unwrap_or(u16::MAX))
 }
 
 fn clamp_mtu(mtu: u16) -> u16 {

@@ -6,16 +6,13 @@
 
 use std::{net::IpAddr, time::Duration};
 
-use sequor_transport::quic::MTU_RANGE;
+use sequor_transport::quic::{MTU_RANGE, header_bytes, known_path_mtu};
 use tokio::{net::lookup_host, time::timeout};
 
 use super::finding::{Finding, Severity};
-use crate::platform::known_path_mtu;
 
 /// Timeout for resolving a host name. The client has just tried the same name, so a longer wait would not help.
 const LOOKUP_TIMEOUT: Duration = Duration::from_millis(200);
-const IPV4_AND_UDP_HEADER_BYTES: u32 = 28;
-const IPV6_AND_UDP_HEADER_BYTES: u32 = 48;
 
 /// Reports those of the `addresses` whose path is known to be too small for QUIC.
 pub(super) async fn check_path_mtus(addresses: impl IntoIterator<Item = &String>) -> Vec<Finding> {
@@ -29,8 +26,7 @@ pub(super) async fn check_path_mtus(addresses: impl IntoIterator<Item = &String>
 }
 
 fn check_mtu(address: &str, ip: IpAddr, mtu: u32) -> Option<Finding> {
-    let headers = if ip.is_ipv4() { IPV4_AND_UDP_HEADER_BYTES } else { IPV6_AND_UDP_HEADER_BYTES };
-    let required = u32::from(*MTU_RANGE.start()) + headers;
+    let required = u32::from(*MTU_RANGE.start()) + header_bytes(ip);
     (mtu < required).then(|| {
         let message = format!("the path to {address} has an MTU of {mtu} bytes, but QUIC needs {required}");
         let advice = "raise the MTU of the interface or tunnel on that path; see docs/networks.md";

@@ -1,15 +1,9 @@
-//! What the kernel reports about the host, its processes and its routes.
+//! What the kernel reports about the host and its processes.
 
-use std::{
-    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket},
-    path::{self, Path},
-};
+use std::path::{self, Path};
 
 use procfs::{CpuInfo, Current as _, LoadAverage, Meminfo, ProcResult, process::Process};
-use rustix::{
-    fs::statfs,
-    net::sockopt::{ip_mtu, ipv6_mtu},
-};
+use rustix::fs::statfs;
 
 use crate::local_cluster::process_stats::ProcessStats;
 
@@ -63,23 +57,14 @@ pub(crate) fn add_process_stats(all: &mut ProcessStats, id: u32) -> ProcResult<(
     Ok(())
 }
 
-/// Returns the kernel's path MTU for `to` in bytes, or `None` if there is no route. Sends nothing.
-pub(crate) fn known_path_mtu(to: SocketAddr) -> Option<u32> {
-    let any = if to.is_ipv4() { IpAddr::from(Ipv4Addr::UNSPECIFIED) } else { Ipv6Addr::UNSPECIFIED.into() };
-    let socket = UdpSocket::bind((any, 0)).ok()?;
-    socket.connect(to).ok()?;
-    if to.is_ipv4() { ip_mtu(&socket) } else { ipv6_mtu(&socket) }.ok()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn kernel_reports_memory_file_system_and_mtu() {
+    fn kernel_reports_memory_and_file_system() {
         assert!(total_memory_bytes() > Some(1 << 20));
         assert!(describe_filesystem(Path::new("not/yet/created")).is_some());
-        assert!(known_path_mtu((Ipv4Addr::LOCALHOST, 7400).into()) >= Some(1228));
     }
 
     #[test]

@@ -2,7 +2,7 @@
 
 mod supervision;
 
-use std::{io, net::SocketAddr, path::Path, process::Command, time::Duration};
+use std::{io, path::Path, process::Command, time::Duration};
 
 pub(crate) use self::supervision::*;
 use crate::local_cluster::process_stats::ProcessStats;
@@ -35,10 +35,6 @@ pub(crate) fn describe_filesystem(_dir: &Path) -> Option<String> {
 
 pub(crate) fn add_process_stats(_all: &mut ProcessStats, _id: u32) -> io::Result<()> {
     Err(io::ErrorKind::Unsupported.into())
-}
-
-pub(crate) fn known_path_mtu(_to: SocketAddr) -> Option<u32> {
-    None
 }
 
 fn sysctl(name: &str) -> Option<String> {
