@@ -232,8 +232,22 @@ fn large_blocks_are_written_once() {
 fn small_blocks_are_preceded_by_zeros_in_bounded_steps_across_segment_rolls() {
     // The blocks fill two segments. Each segment has four chunks, of which the first is not zero-filled.
     let written = written_bytes_per_block(260, 8000);
-    assert_eq!(written.iter().filter(|bytes| **bytes > 128 << 10).count(), 6, "{written:?}");
+    // Only ext4, XFS and overlayfs are zero-filled.
+    let file_system = rustix::fs::statfs(std::env::temp_dir()).unwrap().f_type;
+    let fill_count = if matches!(file_system, 0xEF53 | 0x5846_5342 | 0x794C_7630) { 6 } else { 0 };
+    assert_eq!(written.iter().filter(|bytes| **bytes > 128 << 10).count(), fill_count, "{written:?}");
     assert!(written.iter().all(|bytes| *bytes <= (256 + 16) << 10), "{written:?}");
+}
+
+#[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "only Linux has /dev/shm")]
+fn zero_fill_writes_nothing_on_a_file_system_that_does_not_benefit() {
+    let directory = tempfile::tempdir_in("/dev/shm").unwrap();
+    let disk = MmapDisk::open(directory.path()).unwrap();
+    let region = disk.create("file", 8192).unwrap();
+    let before = thread_io_counter("wchar");
+    region.zero_fill(0..8192).unwrap();
+    assert_eq!(thread_io_counter("wchar"), before);
 }
 
 #[test]

@@ -426,6 +426,10 @@ impl FixedSizeFile for MmapRegion {
 
     fn zero_fill(&self, range: Range<u64>) -> io::Result<()> {
         check_range(&self.name, self.bytes(), range.start, range.end - range.start)?;
+        if !platform::benefits_from_zero_fill(&self.file) {
+            return Ok(());
+        }
+
         // One large write would create large folios in the page cache, and each small block would dirty a whole folio.
         let written = range.clone().step_by(PAGE_BYTES).try_for_each(|position| {
             let bytes = usize::try_from(range.end - position).map_or(PAGE_BYTES, |left| left.min(PAGE_BYTES));

@@ -201,7 +201,8 @@ pub trait FixedSizeFile: Send + Sync + Debug {
     }
 
     /// Writes zeros to a byte range that already reads as zeros. After the next sync, a sync of data in that range need
-    /// not update file system metadata. This is only an optimisation, so a full disk ends it without an error.
+    /// not update file system metadata. This is only an optimisation: it does nothing on a file system that would not
+    /// benefit, and a full disk ends it without an error.
     ///
     /// # Errors
     /// Fails in the other cases of [`Self::write_at`].

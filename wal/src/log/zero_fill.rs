@@ -15,8 +15,9 @@ use crate::disk::PAGE_BYTES;
 
 /// Size of a chunk in bytes, and thus the most zeros that one block waits for.
 const CHUNK_BYTES: u64 = 256 << 10;
-/// Minimum number of blocks in a chunk for the next chunk to be zero-filled. Their mean size is then at most 16 KiB.
-const BLOCKS_PER_CHUNK_MIN: u64 = 16;
+/// Minimum number of blocks in a chunk for the next chunk to be zero-filled. Their mean size is then about 64 KiB or
+/// less. Without the zeros, each of their syncs would commit the journal of ext4 or XFS, which can halve the rate.
+const BLOCKS_PER_CHUNK_MIN: u64 = 4;
 
 /// Selects the ranges to zero-fill from the sizes of the recent blocks.
 #[derive(Debug, Default)]
@@ -73,8 +74,14 @@ mod tests {
     }
 
     #[test]
-    fn a_few_small_blocks_between_large_ones_fill_nothing() {
-        assert_eq!(filled_ranges(64 << 20, [512, 512, 512, 128 * KIB].into_iter().cycle()), []);
+    fn medium_blocks_fill_every_chunk_after_the_first() {
+        assert_eq!(filled_ranges(1024 * KIB, std::iter::repeat(40 * KIB)).len(), 3);
+    }
+
+    #[test]
+    fn large_blocks_fill_nothing() {
+        assert_eq!(filled_ranges(64 << 20, std::iter::repeat(128 * KIB)), []);
+        assert_eq!(filled_ranges(64 << 20, [512, 256 * KIB].into_iter().cycle()), []);
     }
 
     #[test]

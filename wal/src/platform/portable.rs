@@ -26,6 +26,10 @@ pub(crate) fn may_copy_on_write(_file: &File) -> bool {
     false
 }
 
+pub(crate) fn benefits_from_zero_fill(_file: &File) -> bool {
+    false
+}
+
 pub(crate) fn punch_hole(_file: &File, _position: u64, _bytes: u64) -> Result<(), Errno> {
     Err(Errno::OPNOTSUPP)
 }

@@ -26,6 +26,8 @@ pub(crate) const POPULATE_PAGES: Option<mm::Advice> = Some(mm::Advice::LinuxPopu
 const TMPFS: i64 = 0x0102_1994;
 /// The types of XFS, Btrfs, ZFS and bcachefs.
 const COPY_ON_WRITE_TYPES: [i64; 4] = [0x5846_5342, 0x9123_683E, 0x2FC1_2FC1, 0xCA45_1A4E];
+/// The types of ext4, XFS and overlayfs, which is usually on one of the other two.
+const ZERO_FILLED_TYPES: [i64; 3] = [0xEF53, 0x5846_5342, 0x794C_7630];
 
 pub(crate) fn is_on_tmpfs(file: &File) -> bool {
     fstatfs(file).is_ok_and(|system| system.f_type == TMPFS)
@@ -33,6 +35,12 @@ pub(crate) fn is_on_tmpfs(file: &File) -> bool {
 
 pub(crate) fn may_copy_on_write(file: &File) -> bool {
     fstatfs(file).is_ok_and(|system| COPY_ON_WRITE_TYPES.contains(&system.f_type))
+}
+
+/// Returns whether the file system allocates without writing, and overwrites in place. Only then do zeros in an
+/// allocated range make later syncs faster.
+pub(crate) fn benefits_from_zero_fill(file: &File) -> bool {
+    fstatfs(file).is_ok_and(|system| ZERO_FILLED_TYPES.contains(&system.f_type))
 }
 
 /// Deallocates a range of a file, without changing its length.
