@@ -125,6 +125,7 @@ fn invalid_arguments_are_rejected_before_measuring() {
         (&["--rtt", "1ms,1s"], 2, "must be at most 400ms"),
         (&["--rtt", "5ms", "--existing"], 2, "cannot be used with"),
         (&["--rate", "5", "--in-flight", "1"], 2, "cannot be used with"),
+        (&["--rate", "100", "--batch", "1000"], 2, "raise --seconds or --rate"),
         (&["--remote-client"], 2, "--rtt <LIST>"),
         (&["--report", "/dev/null/out"], 1, "cannot write the report /dev/null/out/index.html"),
     ] {

@@ -294,7 +294,7 @@ pub(crate) enum Command {
     Upgrade(UpgradeArgs),
     /// Verify, dump or repair the data directory of a stopped broker.
     Wal(WalArgs),
-    /// Measure append throughput by batch size and round-trip time.
+    /// Measure throughput by batch size and round-trip time, or latency at a fixed rate.
     Bench(BenchArgs),
     /// Print the completion script for a shell.
     Completions(CompletionsArgs),

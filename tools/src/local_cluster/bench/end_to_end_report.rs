@@ -26,7 +26,10 @@ impl RateRow {
         let achieved = format_number(self.records_per_second);
         let target = format_thousands(self.rate);
         (!self.sustained).then(|| {
-            format!("the rate was not sustained: {achieved} of {target} records/s ({})", self.label())
+            format!(
+                "the rate was not sustained: {achieved} of {target} records/s ({}); try a lower --rate",
+                self.label()
+            )
         })
     }
 }
@@ -76,8 +79,13 @@ pub(super) fn time_plot(results: &[RateRow]) -> (XAxis, Vec<DataSeries>) {
         };
         let label = result.label();
         add_line(&mut lines, format!("p50, {label}"), points(|latency| latency.p50_ms));
-        add_line(&mut lines, format!("p99, {label}"), points(|latency| latency.p99_ms));
-        add_line(&mut lines, format!("max, {label}"), points(|latency| latency.max_ms));
+        let p99 = points(|latency| latency.p99_ms);
+        let max = points(|latency| latency.max_ms);
+        // The two are equal in an interval with fewer than 100 batches.
+        if p99 != max {
+            add_line(&mut lines, format!("p99, {label}"), p99);
+        }
+        add_line(&mut lines, format!("max, {label}"), max);
     }
     let times = (0..=TIME_STEPS).map(|step| results[0].seconds * f64::from(step) / f64::from(TIME_STEPS));
     let ticks = times.map(|seconds| (seconds, format_number(seconds))).collect();

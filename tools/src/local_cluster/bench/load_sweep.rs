@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, time::Duration};
 use clap::builder::ArgPredicate;
 use indicatif::ProgressBar;
 use sequor_cli_common::{
-    exit_codes::CliError,
+    exit_codes::{CliError, CliExitCode},
     terminal::humanize::{format_count_with_noun, format_thousands},
 };
 use sequor_client::{
@@ -58,9 +58,18 @@ pub(super) struct BenchSweepArgs {
 }
 
 impl BenchSweepArgs {
-    /// Checks that every batch size fits into a request, before any time is spent on measuring.
+    /// Checks that every batch fits into a request, and that a measurement at a fixed rate has at least one batch.
     pub(super) fn check_batch_sizes(&self) -> Result<(), CliError> {
-        self.batch.iter().try_for_each(|batch| load_generator::build_batch(*batch, self.size).map(drop))
+        for &batch in &self.batch {
+            load_generator::build_batch(batch, self.size)?;
+            if self.rate.is_some_and(|rate| batch as f64 / rate as f64 > self.seconds.as_secs_f64()) {
+                return Err(CliExitCode::Usage.with_message(format!(
+                    "the measurement is shorter than the interval between two batches of {}: raise --seconds or --rate",
+                    format_count_with_noun(batch, "record")
+                )));
+            }
+        }
+        Ok(())
     }
 
     /// Returns a progress bar for measuring every load on each of `clusters` clusters.
