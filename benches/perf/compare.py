@@ -1,181 +1,197 @@
 #!/usr/bin/env python3
-"""Compares the append throughput and latency of sequor, the null log and every installed peer on this machine.
+"""Compares sequor, the null log and every installed peer on this machine.
 
   benches/perf/compare.py --quick         smoke test, in a few minutes
   benches/perf/compare.py --install       installs the peers, then measures for several hours
-  benches/perf/compare.py --only sequor,etcd --point 1x1,1000x16 --rounds 5
+  benches/perf/compare.py --only sequor,etcd --workload append --point 1x1,1000x16 --rounds 5
+
+The workloads:
+
+  append     throughput and latency of appends in a closed loop, for each --point
+  latency    from a writer to a reader, at 5,000 records of 1 KiB per second in an open loop
+  topics     throughput of one producer that sends single records to 100 topics in turn
 
 In each round, the systems run one after another, so noise on the machine affects them alike. A system gets three new
-nodes on loopback and on one disk for each round. A JVM first runs all points without a measurement, for its JIT
-compiler. The table shows the median, minimum and maximum of the rounds.
+nodes on one disk for each round of a workload, in a network namespace with the MTU of an ordinary network. A JVM first
+runs the workload without a measurement, for its JIT compiler. The tables show the median, minimum and maximum of the
+rounds.
 
-Writes benches/out/comparison.md and benches/out/results.json.
+The script builds its programs, unless --programs names a directory with `sequor`, `sequor-lab` and `examples/guide`.
+It looks for `peer-driver` there, and then in target/peer-driver/release:
+
+  cargo build --locked --release -p sequor -p sequor-lab --bins --example guide
+  CARGO_TARGET_DIR=$PWD/target/peer-driver benches/peers/driver/install.sh
+
+Needs `unshare`, `ip`, and root or user namespaces. Writes benches/out/comparison.md and benches/out/results.json.
 """
-import contextlib, functools, json, math, os, pathlib, statistics, subprocess, sys, tempfile
+import argparse, itertools, json, math, os, subprocess, sys
+from pathlib import Path
 
+from compare_tables import report
+from compare_workloads import BATCH_MODES, OWN, WORKLOADS, family, started
 from harness import REPOSITORY, Failure, argument_parser
-from harness.peers import PEERS, peer_cluster
+from harness.namespaces import UNSHARE
+from harness.peers import PEERS
 from harness.processes import run
 
-TARGET = pathlib.Path(os.environ.get("CARGO_TARGET_DIR", REPOSITORY / "target"))
-LAB, DRIVER = TARGET / "release/sequor-lab", TARGET / "peer-driver/release/peer-driver"
+TARGET = Path(os.environ.get("CARGO_TARGET_DIR", REPOSITORY / "target")).resolve()
 QUICK = "1x1,1x256,1000x16"
 FULL = "1x1,100x1,1000x1,1x16,100x16,1000x16,1x256,1x1000"
-# How a system sends a batch: as individual records, as a transaction, or as one value that holds all records.
-BATCH_MODES = {
-    "null": ["each"], "null-in-place": ["each"], "sequor": ["each"],
-    "etcd": ["txn", "value"], "etcd-latest": ["txn", "value"],
-    "nats": ["each", "value"], "nats-latest": ["each", "txn", "value"],
-    "nats-default": ["each", "value"],
-    "zookeeper": ["txn", "value"], "kafka": ["each"], "kafka-default": ["each"],
-}
-OWN = {"null": "stores bytes only", "null-in-place": "stores bytes only, reusing one segment", "sequor": "defaults"}
 # sequor and the null log preallocate three segments of 64 MiB. To include that cost, a run must write
 # four times as much.
 MIN_RUN_BYTES = 4 * 3 * (64 << 20)
 JVM_SYSTEMS = ["kafka", "kafka-default", "zookeeper"]
 
 
-def measure_own(args, system, directory, _mode, point, seconds):
-    batch, in_flight = point.split("x")
-    arguments = ["bench", "append", f"--batch={batch}", f"--in-flight={in_flight}"]
-    if system != "sequor":
-        arguments = ["null-log", "run", f"--point={point}", f"--data={tempfile.mkdtemp(dir=directory)}"]
-    if system == "null-in-place":
-        arguments += ["--in-place", "--segment-bytes=268435456"]
-    arguments += [f"--size={args.size}", f"--seconds={seconds}", "-o=json"]
-    return json.loads(run([LAB, *arguments], timeout=None, env={**os.environ, "TMPDIR": directory}))["results"][0]
-
-
-def measure_peer(arguments, mode, point, seconds):
-    command = [DRIVER, *arguments, f"--point={point}", f"--how={mode}", f"--seconds={seconds}", "--warm-up=1"]
-    return json.loads(run(command, timeout=None))["results"][0]
-
-
-@contextlib.contextmanager
-def started(args, system):
-    """Yields a function that does one run, and the durability and settings of the system."""
-    with tempfile.TemporaryDirectory(dir=args.data) as directory:
-        if system in OWN:
-            setup = {"durability": "fsync by a majority", "settings": f"{OWN[system]}, TLS"}
-            yield functools.partial(measure_own, args, system, directory), setup
-            return
-        with peer_cluster(system, directory) as (addresses, setup):
-            arguments = [system.split("-")[0], f"--endpoint={addresses}",
-                         f"--size={args.size}", "--process=" + ",".join(map(str, setup["processes"]))]
-            if system == "kafka":
-                arguments.append("--flush-messages=1")
-            yield functools.partial(measure_peer, arguments), setup
-
-
-def seconds_for(args, system, measure, point):
+def seconds_for(args, system, case):
     """Returns the run time. A system that preallocates segments must run long enough to write MIN_RUN_BYTES."""
+    if case.section == "latency":
+        return args.latency_seconds
     if system not in ("sequor", "null") or args.seconds == args.seconds_max:
         return args.seconds
-    wanted = math.ceil(MIN_RUN_BYTES / max(measure("each", point, 3)["bytes_per_s"], 1))
+    wanted = math.ceil(MIN_RUN_BYTES / max(case.measure(3)["bytes_per_s"], 1))
     return min(max(wanted, args.seconds), args.seconds_max)
 
 
-def measure_round(args, system, results):
-    """Adds a run of each point to `results`. Returns the durability and settings of the system."""
-    runs = [(mode, point) for point in args.point.split(",")
-            for mode in (["each"] if point.startswith("1x") else BATCH_MODES[system])]
-    with started(args, system) as (measure, setup):
+def measure_round(args, workload, system, results):
+    """Adds a run of each case of a workload to `results`. Returns the durability and settings of the system."""
+    with started(args, workload, system) as (cases, setup):
         if system in JVM_SYSTEMS and not args.quick:
-            for mode, point in runs:
-                measure(mode, point, math.ceil(args.jvm_warm_up / len(runs)))
-        for mode, point in runs:
-            name = title(system, mode, point)
+            for case in cases:
+                case.measure(math.ceil(args.jvm_warm_up / len(cases)))
+        for case in cases:
             # The unsynced data of an earlier run must not compete for the disk.
             os.sync()
-            result = measure(mode, point, seconds_for(args, system, measure, point))
-            results.setdefault(point, {}).setdefault(name, []).append(result)
-            print(f"{point:>8}  {name:<24} {result['records_per_s']:>10,.0f} records/s  "
-                  f"p99 {result['p99_us'] / 1000:.2f} ms", file=sys.stderr)
+            result = case.measure(seconds_for(args, system, case))
+            results.setdefault(case.section, {}).setdefault(case.name, []).append(result)
+            rate = result["records_per_second" if workload == "latency" else "records_per_s"]
+            print(f"{case.section:>8}  {case.name:<24} {rate:>10,.0f} records/s", file=sys.stderr)
     return setup
 
 
-def title(system, mode, point):
-    name = {"null": "null log", "null-in-place": "null log, in place"}.get(system, system)
-    return name if mode == "each" or point.startswith("1x") else f"{name}, {mode}"
-
-
-def table(args, results, setups, skipped):
-    cpu, cores = next((line.split(": ")[1].strip() for line in open("/proc/cpuinfo") if line.startswith("model name")),
-                      "unknown processor"), os.cpu_count()
-    text = [f"Records of {args.size} bytes, three nodes on loopback, {args.rounds} rounds of {args.seconds} to "
-            f"{args.seconds_max} s; {cpu}, {cores} cores, Linux {os.uname().release}.", ""]
-    for point, rows in results.items():
-        batch, in_flight = point.split("x")
-        text += [f"## {batch} record{'s' * (batch != '1')} per request, {in_flight} in flight", "",
-                 "| | records/s (min - max) | p50 ms | p99 ms | CPU us/record |", "|---|---:|---:|---:|---:|"]
-        for name, runs in rows.items():
-            rates = [run["records_per_s"] for run in runs]
-            median = lambda field: statistics.median(run.get(field) or 0 for run in runs)
-            bad = sum(run.get("errors", 0) + run.get("elections", 0) for run in runs)
-            warning = f"; {bad} errors or elections" * bool(bad)
-            text.append(f"| {name}{warning} | {statistics.median(rates):,.0f} "
-                        f"({min(rates):,.0f} - {max(rates):,.0f}) | "
-                        f"{median('p50_us') / 1000:.2f} | {median('p99_us') / 1000:.2f} | "
-                        f"{median('broker_cpu_us_per_record'):.2f} |")
-        text.append("")
-    text += ["| | acknowledges after | settings |", "|---|---|---|"]
-    text += [f"| {name} | {setup['durability']} | {setup['settings']} |" for name, setup in setups.items()]
-    return "\n".join(text + [""] + [f"{name}: no results: {error}" for name, error in skipped.items()]) + "\n"
-
-
-def main():
-    parser = argument_parser(__doc__)
-    parser.add_argument("--quick", action="store_true", help="three points, one round of 2 s. Not for publication")
-    parser.add_argument("--install", action="store_true", help="first install the peers that are missing")
-    parser.add_argument("--only", default=",".join(BATCH_MODES), help="comma-separated systems (default: all)")
-    parser.add_argument("--point", help="comma-separated RECORDSxIN_FLIGHT: records per request, requests in flight")
-    parser.add_argument("--size", type=int, default=128, help="record size in bytes")
-    parser.add_argument("--rounds", type=int)
-    parser.add_argument("--seconds", type=int, help="shortest run (default: 30)")
-    parser.add_argument("--seconds-max", type=int, help="longest run (default: 120)")
-    parser.add_argument("--jvm-warm-up", type=int, default=90, help="in seconds (default: 90)")
-    parser.add_argument("--data", help="a directory on the disk to measure (default: the temporary directory)")
-    args = parser.parse_args()
-    systems = args.only.split(",")
-    if unknown := set(systems) - set(BATCH_MODES):
-        parser.error(f"unknown system {', '.join(unknown)}; choose from {', '.join(BATCH_MODES)}")
-    args.point = args.point or (QUICK if args.quick else FULL)
-    args.rounds = args.rounds or (1 if args.quick else 3)
-    args.seconds = args.seconds or (2 if args.quick else 30)
-    args.seconds_max = max(args.seconds_max or (2 if args.quick else 120), args.seconds)
-
-    subprocess.run(["cargo", "build", "--locked", "--release", "-p", "sequor-lab"], cwd=REPOSITORY, check=True)
-    if set(systems) - set(OWN):
-        build = [PEERS / "driver/install.sh"] if args.install else \
-            ["cargo", "build", "--locked", "--release", f"--manifest-path={PEERS / 'driver/Cargo.toml'}"]
-        subprocess.run(build, check=True, env={**os.environ, "CARGO_TARGET_DIR": str(TARGET / "peer-driver")})
-    if (load := os.getloadavg()[0]) > 0.5:
-        print(f"warning: the machine is busy: load average {load:.1f}", file=sys.stderr)
-
-    results, setups, skipped = {}, {}, {}
-    for system in set(systems) - set(OWN):
+def measure(args):
+    results = {}
+    setups = {}
+    skipped = {}
+    failures = []
+    for system in args.peers:
         try:
-            if args.install:
-                run([PEERS / f"{system}.sh", "install"], timeout=None)
             run([PEERS / f"{system}.sh", "version"])
         except Failure as error:
             skipped[system] = f"not installed ({error}); pass --install"
     for round_number in range(1, args.rounds + 1):
         print(f"round {round_number}", file=sys.stderr)
-        for system in (system for system in systems if system not in skipped):
+        for workload, system in itertools.product(args.workload, args.only):
+            if system in skipped or family(system) not in WORKLOADS[workload]:
+                continue
             try:
-                setups[system] = measure_round(args, system, results)
-            except Failure as error:
-                print(f"{system} failed: {error}", file=sys.stderr)
+                setups[system] = measure_round(args, workload, system, results)
+            except (Failure, subprocess.TimeoutExpired) as error:
+                failures.append(f"{system} failed in round {round_number} of `{workload}`: {error}")
+                print(failures[-1], file=sys.stderr)
         if not results:
             sys.exit("no system produced a result: see the errors above")
         out = REPOSITORY / "benches/out"
         out.mkdir(exist_ok=True)
-        (out / "comparison.md").write_text(table(args, results, setups, skipped))
-        raw = {"results": results, "setups": setups, "skipped": skipped}
+        text = report(args, results, setups, skipped, failures)
+        (out / "comparison.md").write_text(text)
+        raw = {"mtu": args.mtu, "results": results, "setups": setups, "skipped": skipped, "failures": failures}
         (out / "results.json").write_text(json.dumps(raw, indent=1))
-    print(table(args, results, setups, skipped))
+    print(text)
+
+
+def build(args):
+    cargo = ["cargo", "build", "--locked", "--release"]
+    if set(args.only) & set(OWN):
+        subprocess.run([*cargo, "-p", "sequor", "-p", "sequor-lab", "--bins", "--example", "guide"],
+                       cwd=REPOSITORY, check=True)
+    if args.peers:
+        command = [PEERS / "driver/install.sh"] if args.install else \
+            [*cargo, f"--manifest-path={PEERS / 'driver/Cargo.toml'}"]
+        subprocess.run(command, check=True, env=os.environ | {"CARGO_TARGET_DIR": str(TARGET / "peer-driver")})
+
+
+def find_programs(args):
+    """Adds the paths of the programs to `args`. Exits if a selected system lacks one."""
+    def find(is_needed, *paths):
+        found = next((path for path in paths if path.exists()), None)
+        if is_needed and not found:
+            sys.exit(f"{' or '.join(map(str, paths))} does not exist: --help shows how to build it")
+        return found
+
+    directory = args.programs or TARGET / "release"
+    has_sequor = "sequor" in args.only
+    args.lab = find(set(args.only) & set(OWN) and "append" in args.workload, directory / "sequor-lab")
+    args.sequor = find(has_sequor and args.workload != ["append"], directory / "sequor")
+    args.guide = find(has_sequor and "topics" in args.workload, directory / "guide", directory / "examples/guide")
+    args.driver = find(args.peers, directory / "peer-driver", TARGET / "peer-driver/release/peer-driver")
+
+
+def names_from(choices):
+    """Returns a parser of a comma-separated list."""
+    def parse(text):
+        names = text.split(",")
+        if unknown := set(names) - set(choices):
+            raise argparse.ArgumentTypeError(f"unknown name {', '.join(unknown)}; choose from {', '.join(choices)}")
+        return names
+
+    return parse
+
+
+def parse_arguments():
+    parser = argument_parser(__doc__)
+    parser.add_argument("--quick", action="store_true", help="three points, one round of 2 s. Not for publication")
+    parser.add_argument("--install", action="store_true", help="first install the peers that are missing")
+    parser.add_argument("--programs", type=lambda path: Path(path).resolve(), metavar="DIR",
+                        help="use the programs in this directory, and build nothing")
+    parser.add_argument("--only", type=names_from(BATCH_MODES), default=list(BATCH_MODES),
+                        help="comma-separated systems (default: all)")
+    parser.add_argument("--workload", type=names_from(WORKLOADS), default=list(WORKLOADS),
+                        help="comma-separated workloads (default: all)")
+    parser.add_argument("--mtu", type=int, default=1500, help="of the loopback interface, in bytes (default: 1500)")
+    parser.add_argument("--point", help="comma-separated RECORDSxIN_FLIGHT: records per request, requests in flight")
+    parser.add_argument("--size", type=int, default=128, help="record size of `append` in bytes (default: 128)")
+    parser.add_argument("--rounds", type=int)
+    parser.add_argument("--seconds", type=int, help="shortest run of `append` and `topics` (default: 30)")
+    parser.add_argument("--seconds-max", type=int, help="longest run of `append` and `topics` (default: 120)")
+    parser.add_argument("--latency-seconds", type=int, help="run of `latency` (default: 30, which rolls two segments)")
+    parser.add_argument("--jvm-warm-up", type=int, default=90, help="in seconds, for each workload (default: 90)")
+    parser.add_argument("--data", help="a directory on the disk to measure (default: the temporary directory)")
+    parser.add_argument("--in-namespace", action="store_true", help=argparse.SUPPRESS)
+    args = parser.parse_args()
+    args.peers = [system for system in args.only if system not in OWN]
+    args.point = args.point or (QUICK if args.quick else FULL)
+    args.rounds = args.rounds or (1 if args.quick else 3)
+    args.seconds = args.seconds or (2 if args.quick else 30)
+    args.seconds_max = max(args.seconds_max or (2 if args.quick else 120), args.seconds)
+    args.latency_seconds = args.latency_seconds or (2 if args.quick else 30)
+    return args
+
+
+def main():
+    args = parse_arguments()
+    set_up_loopback = ["ip", "link", "set", "lo", "mtu", args.mtu, "up"]
+    if args.in_namespace:
+        run(set_up_loopback)
+        find_programs(args)
+        measure(args)
+        return
+
+    try:
+        run([*UNSHARE, *set_up_loopback])
+    except (Failure, OSError) as error:
+        sys.exit(f"cannot create a network namespace with an MTU of {args.mtu}, which needs `unshare`, `ip`, and root "
+                 f"or user namespaces: {error}")
+    # Building and installing need the real network.
+    if not args.programs:
+        build(args)
+    if args.install:
+        for system in args.peers:
+            # If this fails, the script prints the reason, and `measure` skips the system.
+            subprocess.run([PEERS / f"{system}.sh", "install"], check=False)
+    if (load := os.getloadavg()[0]) > 0.5:
+        print(f"warning: the machine is busy: load average {load:.1f}", file=sys.stderr)
+    os.execvp(UNSHARE[0], [*UNSHARE, sys.executable, *sys.argv, "--in-namespace"])
 
 
 main()

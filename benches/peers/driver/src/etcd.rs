@@ -2,18 +2,24 @@
 
 use std::cell::RefCell;
 
-use etcd_client::{Client, KvClient, Txn, TxnOp};
+use bytes::Bytes;
+use etcd_client::{Client, KvClient, Txn, TxnOp, WatchOptions, WatchStream};
 use futures_util::future::try_join_all;
 
 use crate::{
     BatchMode, RequestShape,
     load::{Peer, PeerError, retry_until_ready},
+    records::{Ack, Reader, Writer},
 };
 
 /// Number of in-flight requests per connection, as in etcd's benchmark with 100 connections for 1,000 clients.
 const REQUESTS_PER_CONNECTION: u64 = 10;
 /// Maximum number of connections.
 const CONNECTIONS_MAX: u64 = 100;
+/// The prefix of the keys that hold single records.
+const RECORD_PREFIX: &str = "records/";
+/// Number of keys that single records overwrite in turn. A watch reports every put.
+const RECORD_KEYS: usize = 1000;
 
 /// Connections to the leader.
 pub(crate) struct Etcd {
@@ -80,5 +86,41 @@ impl Peer for Etcd {
                 client.put(key(0), &whole[..], None).await.map(drop).map_err(PeerError::to("put"))
             }
         }
+    }
+}
+
+/// Returns a writer and a reader, each with its own connection to the leader.
+pub(crate) async fn writer_and_reader(endpoints: &[String]) -> Result<(KvClient, WatchStream), PeerError> {
+    let leader = retry_until_ready(|| leader(endpoints)).await?;
+    let writer = Client::connect([&leader], None).await.map_err(PeerError::to("connect"))?;
+    let reader = Client::connect([&leader], None).await.map_err(PeerError::to("connect"))?;
+    // A watch that falls behind gets many events in one response.
+    let mut watches = reader.watch_client().max_decoding_message_size(usize::MAX);
+    let watch = watches.watch(RECORD_PREFIX, Some(WatchOptions::new().with_prefix())).await;
+    let mut watch = watch.map_err(PeerError::to("watch"))?;
+    // The first response confirms that the watch is established.
+    watch.receive(|_| {}).await?;
+    Ok((writer.kv_client(), watch))
+}
+
+impl Writer for KvClient {
+    async fn send(&self, number: usize, value: Bytes) -> Result<Ack, PeerError> {
+        let mut client = self.clone();
+        let key = format!("{RECORD_PREFIX}{}", number % RECORD_KEYS);
+        Ok(Box::pin(
+            async move { client.put(key, value, None).await.map(drop).map_err(PeerError::to("put")) },
+        ))
+    }
+}
+
+impl Reader for WatchStream {
+    async fn receive(&mut self, mut on_record: impl FnMut(&[u8])) -> Result<(), PeerError> {
+        let response = self.message().await.map_err(PeerError::to("watch"))?;
+        let response = response.filter(|response| !response.canceled());
+        let response = response.ok_or_else(|| PeerError::cannot("watch", "the server ended the watch"))?;
+        for entry in response.events().iter().filter_map(|event| event.kv()) {
+            on_record(entry.value());
+        }
+        Ok(())
     }
 }

@@ -16,12 +16,18 @@
 //! Each system runs in its fastest setup: no TLS, requests sent to the leader, and keys that are overwritten so that
 //! its state stays small.
 //!
+//! `--rate` and `--topics` select other workloads, which send single records.
+//!
 //! | file | contents |
 //! |---|---|
 //! | `load.rs` | the closed loop |
+//! | `end_to_end.rs` | `--rate`: the latency from a writer to a reader, in an open loop |
+//! | `topics.rs` | `--topics`: the throughput of one writer with interleaved topics |
+//! | `records.rs` | the writer and the reader of these two workloads |
 //! | `keys.rs` | the etcd key-value workload, for `benches/perf/keys.sh` |
-//! | `etcd.rs`, `nats.rs`, `zookeeper.rs`, `kafka.rs` | how to send one request to each system |
+//! | `etcd.rs`, `nats.rs`, `zookeeper.rs`, `kafka.rs` | how to write to each system, and read from it |
 
+mod end_to_end;
 mod etcd;
 #[cfg(feature = "kafka")]
 mod kafka;
@@ -32,19 +38,24 @@ mod measurement;
 mod nats;
 #[path = "../../../src/process_cpu_time.rs"]
 mod process_cpu_time;
+mod records;
 #[path = "../../../src/sweep_point.rs"]
 mod sweep_point;
+mod topics;
 mod zookeeper;
 
 use std::{process::ExitCode, time::Duration};
 
 use bytes::Bytes;
 use clap::{Parser, ValueEnum};
+use serde_json::{Value, json};
 
 use self::{
+    end_to_end::{RateLoad, RateResult},
     load::{Load, PeerError},
     measurement::{BenchmarkOutput, Measurement},
     sweep_point::LoadPoint,
+    topics::{Throughput, TopicsLoad},
 };
 
 /// Benchmark a running peer system, and print the results in the format of `sequor-lab bench append -o json`.
@@ -55,7 +66,8 @@ use self::{
 Examples:
   peer-driver etcd --endpoint 127.0.0.1:2379,127.0.0.1:22379,127.0.0.1:32379 --point 1x1,1x256
   peer-driver etcd --endpoint 127.0.0.1:2379 --point 100x16 --how txn --seconds 30
-  peer-driver kafka --endpoint 127.0.0.1:9092 --point 1000x16 --flush-messages 1"
+  peer-driver kafka --endpoint 127.0.0.1:9092 --point 1000x16 --flush-messages 1
+  peer-driver nats --endpoint 127.0.0.1:4222 --rate 5000 --size 1024 --seconds 30"
 )]
 struct Cli {
     /// The system to measure.
@@ -72,6 +84,14 @@ struct Cli {
     /// How to send a request with more than one record.
     #[arg(long, default_value = "each")]
     how: BatchMode,
+
+    /// Send this many records per second on a fixed schedule, and measure the latency to a reader.
+    #[arg(long, conflicts_with_all = ["point", "keys"], value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
+    rate: Option<u32>,
+
+    /// Kafka and NATS only: send single records to this many topics in turn, as fast as possible.
+    #[arg(long, conflicts_with_all = ["point", "keys", "rate"], value_parser = clap::value_parser!(u16).range(1..))]
+    topics: Option<u16>,
 
     /// Size of a record in bytes.
     #[arg(long, default_value = "128")]
@@ -159,20 +179,71 @@ impl RequestShape {
 fn main() -> ExitCode {
     let cli = Cli::parse();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    let measurements =
-        runtime.map_err(PeerError::Runtime).and_then(|runtime| runtime.block_on(measure(&cli)));
-    match measurements {
-        Ok(results) => {
-            println!(
-                "{}",
-                serde_json::to_string(&BenchmarkOutput { results }).expect("the results serialize to JSON")
-            );
+    let output = runtime.map_err(PeerError::Runtime).and_then(|runtime| runtime.block_on(run(&cli)));
+    match output {
+        Ok(output) => {
+            println!("{output}");
             ExitCode::SUCCESS
         }
         Err(error) => {
             eprintln!("peer-driver: {error}");
             ExitCode::FAILURE
         }
+    }
+}
+
+/// Runs the selected workload, and returns its output.
+async fn run(cli: &Cli) -> Result<Value, PeerError> {
+    if let Some(rate) = cli.rate {
+        let result = measure_rate(cli, rate).await?;
+        return Ok(json!({ "results": [result] }));
+    }
+    if let Some(count) = cli.topics {
+        let result = measure_topics(cli, count.into()).await?;
+        return Ok(json!({ "results": [result] }));
+    }
+    let output = BenchmarkOutput { results: measure(cli).await? };
+    Ok(json!(output))
+}
+
+async fn measure_rate(cli: &Cli, rate: u32) -> Result<RateResult, PeerError> {
+    let warm_up = Duration::from_secs(cli.warm_up);
+    let load = RateLoad { rate, size: cli.size, warm_up, time: Duration::from_secs(cli.seconds) };
+    match cli.system {
+        System::Etcd => {
+            let (writer, mut reader) = etcd::writer_and_reader(&cli.endpoint).await?;
+            load.run(&writer, &mut reader).await
+        }
+        System::Nats => {
+            let writer = nats::NatsWriter::connect(&cli.endpoint, 1).await?;
+            let mut reader = writer.reader().await?;
+            load.run(&writer, &mut reader).await
+        }
+        #[cfg(feature = "kafka")]
+        System::Kafka => {
+            let writer =
+                kafka::KafkaWriter::connect(&cli.endpoint, 1, kafka::LOW_LATENCY, cli.flush_messages).await?;
+            let mut reader = writer.reader(&cli.endpoint)?;
+            load.run(&writer, &mut reader).await
+        }
+        _ => Err(PeerError::cannot("use --rate", "this build of the driver has no reader for the system")),
+    }
+}
+
+async fn measure_topics(cli: &Cli, topic_count: usize) -> Result<Throughput, PeerError> {
+    let load = TopicsLoad { topic_count, size: cli.size, time: Duration::from_secs(cli.seconds) };
+    match cli.system {
+        System::Nats => {
+            let writer = nats::NatsWriter::connect(&cli.endpoint, topic_count).await?;
+            load.run(&writer, nats::DEFAULT_IN_FLIGHT_MAX).await
+        }
+        #[cfg(feature = "kafka")]
+        System::Kafka => {
+            let writer =
+                kafka::KafkaWriter::connect(&cli.endpoint, topic_count, &[], cli.flush_messages).await?;
+            load.run(&writer, kafka::DEFAULT_IN_FLIGHT_MAX).await
+        }
+        _ => Err(PeerError::cannot("use --topics", "this build of the driver has no topics for the system")),
     }
 }
 

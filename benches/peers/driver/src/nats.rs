@@ -3,20 +3,25 @@
 use std::{cell::Cell, time::Duration};
 
 use async_nats::{
-    HeaderMap,
+    HeaderMap, Subject,
     jetstream::{
         self,
+        consumer::{
+            DeliverPolicy,
+            push::{Ordered, OrderedConfig},
+        },
         context::{Context, ContextBuilder},
         stream::{Config, StorageType},
     },
 };
 use bytes::Bytes;
-use futures_util::future::try_join_all;
+use futures_util::{StreamExt, future::try_join_all};
 use serde::Deserialize;
 
 use crate::{
     BatchMode, RequestShape,
     load::{Peer, PeerError, retry_until_ready},
+    records::{Ack, Reader, Writer},
 };
 
 const STREAM: &str = "bench";
@@ -28,6 +33,8 @@ const UNACKNOWLEDGED_MAX: usize = 1 << 20;
 /// Size limit of the stream in bytes. The oldest messages are dropped beyond it, so that a long run does not fill the
 /// disk.
 const STREAM_BYTES_MAX: i64 = 4 << 30;
+/// The client library's default limit of unacknowledged messages.
+pub(crate) const DEFAULT_IN_FLIGHT_MAX: usize = 5000;
 
 /// A connection to the leader of the stream.
 pub(crate) struct Nats {
@@ -93,7 +100,7 @@ async fn leader(endpoints: &[String], how: BatchMode) -> Result<usize, PeerError
     let context = context(&endpoints[0]).await?;
     let config = Config {
         name: STREAM.to_owned(),
-        subjects: vec![STREAM.to_owned()],
+        subjects: vec![STREAM.to_owned(), format!("{STREAM}.*")],
         storage: StorageType::File,
         num_replicas: REPLICAS,
         max_bytes: STREAM_BYTES_MAX,
@@ -130,5 +137,52 @@ impl Peer for Nats {
             stored.push(sent.map_err(PeerError::to("publish"))?.into_future());
         }
         try_join_all(stored).await.map(drop).map_err(PeerError::to("publish"))
+    }
+}
+
+/// Publishes single records to subjects of the stream, through its leader.
+pub(crate) struct NatsWriter {
+    jetstream: Context,
+    leader: String,
+    subjects: Vec<Subject>,
+}
+
+impl NatsWriter {
+    pub(crate) async fn connect(endpoints: &[String], subject_count: usize) -> Result<Self, PeerError> {
+        let index = retry_until_ready(|| leader(endpoints, BatchMode::Each)).await?;
+        let leader = endpoints[index].clone();
+        let subjects = (0..subject_count).map(|number| Subject::from(format!("{STREAM}.{number}"))).collect();
+        Ok(Self { jetstream: context(&leader).await?, leader, subjects })
+    }
+
+    /// Returns an ordered push consumer on its own connection. It sends no acknowledgements, and has no state on disk.
+    pub(crate) async fn reader(&self) -> Result<Ordered, PeerError> {
+        let context = context(&self.leader).await?;
+        let stream = context.get_stream(STREAM).await.map_err(PeerError::to("get the stream"))?;
+        let config = OrderedConfig {
+            deliver_subject: context.client().new_inbox(),
+            deliver_policy: DeliverPolicy::New,
+            ..OrderedConfig::default()
+        };
+        let consumer = stream.create_consumer(config).await.map_err(PeerError::to("create a consumer"))?;
+        consumer.messages().await.map_err(PeerError::to("consume"))
+    }
+}
+
+impl Writer for NatsWriter {
+    async fn send(&self, number: usize, value: Bytes) -> Result<Ack, PeerError> {
+        let subject = self.subjects[number % self.subjects.len()].clone();
+        let stored = self.jetstream.publish(subject, value).await.map_err(PeerError::to("publish"))?;
+        Ok(Box::pin(async move { stored.await.map(drop).map_err(PeerError::to("publish")) }))
+    }
+}
+
+impl Reader for Ordered {
+    async fn receive(&mut self, mut on_record: impl FnMut(&[u8])) -> Result<(), PeerError> {
+        let delivery =
+            self.next().await.ok_or_else(|| PeerError::cannot("consume", "the consumer has ended"))?;
+        let delivery = delivery.map_err(PeerError::to("consume"))?;
+        on_record(&delivery.message.payload[..]);
+        Ok(())
     }
 }
