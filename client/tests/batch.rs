@@ -5,7 +5,7 @@ use proptest::{collection::vec, option, prelude::*};
 use sequor_client::protocol::{
     CompressionCodec, Epoch, InvalidRequestPart, ProducerId, ProtocolFeature, Rejection, Sequence,
     batch::{Batch, BatchBuilder, BatchPushError, HEADER_BYTES, Header, Record, RecordRef},
-    limits::{BATCH_BYTES_MAX, BATCH_RECORDS_MAX, KEY_BYTES_MAX},
+    limits::{BATCH_BYTES_MAX, BATCH_RECORDS_MAX},
 };
 
 fn arbitrary_bytes() -> impl Strategy<Value = Bytes> {
@@ -197,9 +197,20 @@ fn default_timestamp_applies_only_to_records_without_one() {
 }
 
 #[test]
+fn record_is_limited_only_by_its_size() {
+    let record = Record::new("").with_key(vec![0; 500_000]).with_header(vec![b'n'; 100_000], "");
+    let record = (0..100_000).fold(record, |record, _| record.with_header("a", "")).with_timestamp(1);
+    let mut builder = BatchBuilder::new();
+    builder.push(&record).unwrap();
+
+    let batch = Batch::parse(builder.seal(ProducerId(1), Epoch(1), Sequence(0))).unwrap();
+    assert!(batch.records().eq([Ok(record)]));
+}
+
+#[test]
 fn oversized_record_is_rejected_with_the_offending_field() {
     let mut builder = BatchBuilder::new();
-    let key = Record::new("").with_key(vec![0; KEY_BYTES_MAX + 1]);
+    let key = Record::new("").with_key(vec![0; BATCH_BYTES_MAX + 1]);
     assert!(matches!(
         builder.push(&key),
         Err(BatchPushError::Record(Rejection::TooLarge { what: InvalidRequestPart::Key, .. }))

@@ -43,7 +43,6 @@ KNOWN = {
     "a used sequence number with other records": [("Produce", "other records", ERROR, "0", "45")],
     "a retry of a batch older than the last five": [("Produce", "old retry", ERROR, "45", "0|46")],
     "size of a batch": [("Produce", "large batch", ERROR, "0", "10"), ("Produce", "large record", ERROR, "0", "10")],
-    "keys and headers": [("Produce", "large key or headers", ERROR, "0", "87")],
     "a `Produce` response": [("Produce", "", "log_start_offset|log_append_time_ms", r"\d+", "-1")],
     "`DeleteRecords` under a running consumer": [
         ("Fetch", "continues", ERROR, "1", "0"), ("Fetch", "continues", "log_start_offset", ANY, r"\d+")],

@@ -5,8 +5,7 @@ use sequor_client::{
     protocol::{
         AppendRequest, Epoch, GetEndRequest, Instance, InvalidRequestPart, Offset, OpenProducerRequest,
         ProducerId, ProtocolFeature, Rejection, Request, Response, Sequence, StreamKind, SubscribeRequest,
-        batch::BatchBuilder,
-        limits::{BATCH_BYTES_MAX, KEY_BYTES_MAX},
+        batch::BatchBuilder, limits::BATCH_BYTES_MAX,
     },
 };
 
@@ -237,9 +236,9 @@ fn library_rejects_oversized_records_and_accepts_any_timestamp() {
     run_with_timeout(async {
         let cluster = start(1).await;
         let mut canary = Canary::new(&cluster).await;
-        let long = vec![0; KEY_BYTES_MAX + 1];
+        let long = vec![0; BATCH_BYTES_MAX + 1];
         let limits = [
-            (Record::new("x").with_key(long.clone()), "key is 65537 bytes, but the limit is 65536"),
+            (Record::new("x").with_key(long.clone()), "key is 1114113 bytes, but the limit is 1114112"),
             (Record::new(vec![0; BATCH_BYTES_MAX]), "batch is "),
         ];
         for (record, expected) in limits {

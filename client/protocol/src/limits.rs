@@ -31,14 +31,10 @@ pub const BULK_DELETIONS_MAX: usize = 128;
 pub const DELIVERY_BYTES_MAX: usize = ENTRY_BYTES_MAX + (64 << 10);
 /// Maximum number of records in one batch.
 pub const BATCH_RECORDS_MAX: usize = 65_536;
-/// Maximum length of a record key in bytes.
-pub const KEY_BYTES_MAX: usize = 64 << 10;
+/// Maximum length in bytes of the key prefix in a filter. A record's key is limited only by the size of a batch.
+pub const KEY_PREFIX_BYTES_MAX: usize = 64 << 10;
 /// Maximum length of a key in the key-value view, in bytes.
 pub const KV_KEY_BYTES_MAX: usize = 4 << 10;
-/// Maximum number of headers on one record.
-pub const HEADERS_MAX: usize = 64;
-/// Maximum length of a header name in bytes.
-pub const HEADER_NAME_BYTES_MAX: usize = 255;
 /// Maximum length of a producer name in bytes of UTF-8.
 pub const NAME_BYTES_MAX: usize = 255;
 /// Maximum length of a topic name in bytes of UTF-8.
@@ -155,7 +151,7 @@ pub(super) fn check_producer_name(name: &str) -> Result<(), Rejection> {
 
 const _: () = assert!(KV_BYTES_MAX <= BATCH_BYTES_MAX && BATCH_BYTES_MAX < ENTRY_BYTES_MAX);
 const _: () = assert!(BATCH_RECORDS_MAX < BATCH_BYTES_MAX, "the smallest record takes a byte");
-const _: () = assert!(KEY_BYTES_MAX < BATCH_BYTES_MAX);
+const _: () = assert!(KEY_PREFIX_BYTES_MAX < BODY_BYTES_MAX, "a filter fits a frame");
 const _: () = assert!(
     KV_BYTES_MAX + BODY_BYTES_MAX < DELIVERY_BYTES_MAX + BODY_BYTES_MAX,
     "a key-value body fits in the largest frame"

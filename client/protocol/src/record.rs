@@ -20,7 +20,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 
 use super::{
     IntoBytes, IntoTopicName, InvalidRequestPart, ProtocolFeature, Rejection,
-    limits::{BATCH_BYTES_MAX, HEADER_NAME_BYTES_MAX, HEADERS_MAX, KEY_BYTES_MAX, check_limit},
+    limits::{BATCH_BYTES_MAX, check_limit},
 };
 
 const KEY: u8 = 1;
@@ -29,14 +29,16 @@ const HEADERS: u8 = 1 << 2;
 const KNOWN_FLAGS: u8 = KEY | TOMBSTONE | HEADERS;
 
 /// A message in the log: a value with an optional key, headers and a timestamp.
+///
+/// Only the total size is limited: the record must fit into a batch of [`BATCH_BYTES_MAX`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Record {
     /// The creation time set by the producer, in milliseconds since the Unix epoch. The client replaces 0
     /// with the current time when it sends the record.
     pub timestamp: i64,
-    /// The key, of at most [`KEY_BYTES_MAX`] bytes. `None` differs from an empty key.
+    /// The key. `None` differs from an empty key.
     pub key: Option<Bytes>,
-    /// The headers, in the producer's order. At most [`HEADERS_MAX`].
+    /// The headers, in the producer's order.
     pub headers: Vec<Header>,
     /// The value, or `None` for a tombstone.
     pub value: Option<Bytes>,
@@ -69,16 +71,20 @@ impl<'a> RecordRef<'a> {
 /// A record header: a name and a value.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Header {
-    /// The name, by convention UTF-8. At most [`HEADER_NAME_BYTES_MAX`].
+    /// The name, by convention UTF-8.
     pub name: Bytes,
     /// The value. As in Kafka, `None` differs from an empty value.
     pub value: Option<Bytes>,
 }
 
 impl Header {
-    /// Returns the total length of the name and the value in bytes.
+    /// Returns the memory of the header in bytes. Even an empty header takes some, and a record can have many.
     #[must_use]
-    pub fn content_bytes(&self) -> usize {
+    pub fn memory_bytes(&self) -> usize {
+        size_of::<Self>() + self.content_bytes()
+    }
+
+    fn content_bytes(&self) -> usize {
         self.name.len() + self.value.as_ref().map_or(0, Bytes::len)
     }
 
@@ -156,7 +162,8 @@ impl Record {
     pub fn estimated_bytes(&self) -> usize {
         let parts = self.key.iter().chain(&self.value).map(|part| length_prefixed_size(part));
         let content = parts.chain(self.headers.iter().map(Header::encoded_len));
-        1 + usize::from(!self.headers.is_empty()) + content.sum::<usize>()
+        let header_count = if self.headers.is_empty() { 0 } else { varint_len(self.headers.len()) };
+        1 + header_count + content.sum::<usize>()
     }
 
     pub(super) fn parts(&self) -> RecordParts<'_> {
@@ -177,16 +184,14 @@ impl RecordParts<'_> {
     pub(super) fn encoded_len(&self) -> Result<usize, Rejection> {
         let mut len = 1;
         if let Some(key) = self.key {
-            check_limit(InvalidRequestPart::Key, key.len(), KEY_BYTES_MAX)?;
+            check_limit(InvalidRequestPart::Key, key.len(), BATCH_BYTES_MAX)?;
             len += length_prefixed_size(key);
         }
         if !self.headers.is_empty() {
-            check_limit(InvalidRequestPart::Headers, self.headers.len(), HEADERS_MAX)?;
             len += varint_len(self.headers.len());
         }
 
         for header in self.headers {
-            check_limit(InvalidRequestPart::Headers, header.name.len(), HEADER_NAME_BYTES_MAX)?;
             check_limit(InvalidRequestPart::Headers, header.content_bytes(), BATCH_BYTES_MAX)?;
             len += header.encoded_len();
         }
@@ -244,14 +249,10 @@ impl RecordLayout {
             return Err(Rejection::Unsupported { what: ProtocolFeature::Flags(flags.into()) });
         }
 
-        let key = if flags & KEY != 0 {
-            Some(cursor.read_length_prefixed(InvalidRequestPart::Key, KEY_BYTES_MAX)?)
-        } else {
-            None
-        };
+        let key =
+            if flags & KEY != 0 { Some(cursor.read_length_prefixed(InvalidRequestPart::Key)?) } else { None };
         let header_count =
             if flags & HEADERS != 0 { cursor.read_varint(InvalidRequestPart::Headers)? } else { 0 };
-        check_limit(InvalidRequestPart::Headers, header_count, HEADERS_MAX)?;
         if flags & HEADERS != 0 && header_count == 0 {
             return Err(Rejection::Malformed { what: InvalidRequestPart::Headers });
         }
@@ -262,7 +263,7 @@ impl RecordLayout {
         }
 
         let value = if flags & TOMBSTONE == 0 {
-            Some(cursor.read_length_prefixed(InvalidRequestPart::Records, BATCH_BYTES_MAX)?)
+            Some(cursor.read_length_prefixed(InvalidRequestPart::Records)?)
         } else {
             None
         };
@@ -351,19 +352,15 @@ impl RecordCursor<'_> {
 
     /// Reads a length prefix, and returns the range of that many following bytes.
     #[inline(always)]
-    fn read_length_prefixed(
-        &mut self,
-        what: InvalidRequestPart,
-        limit: usize,
-    ) -> Result<Range<usize>, Rejection> {
+    fn read_length_prefixed(&mut self, what: InvalidRequestPart) -> Result<Range<usize>, Rejection> {
         let len = self.read_varint(what)?;
-        check_limit(what, len, limit)?;
+        check_limit(what, len, BATCH_BYTES_MAX)?;
         self.read_range(what, len)
     }
 
     fn read_header(&mut self) -> Result<HeaderRanges, Rejection> {
         let what = InvalidRequestPart::Headers;
-        let name = self.read_length_prefixed(what, HEADER_NAME_BYTES_MAX)?;
+        let name = self.read_length_prefixed(what)?;
         let value = self.read_varint(what)?.checked_sub(1).map(|len| self.read_range(what, len));
         Ok((name, value.transpose()?))
     }
@@ -452,7 +449,7 @@ mod tests {
     fn length_is_checked_against_its_limit_before_the_data_is_read() {
         let mut bytes = BytesMut::new();
         bytes.put_u8(KEY);
-        put_varint(&mut bytes, KEY_BYTES_MAX + 1);
+        put_varint(&mut bytes, BATCH_BYTES_MAX + 1);
         assert!(matches!(
             parse_layout(&bytes).unwrap_err(),
             Rejection::TooLarge { what: InvalidRequestPart::Key, .. }

@@ -243,7 +243,7 @@ impl Producer {
 
 /// Estimates the memory of a queued record.
 pub(crate) fn backlog_bytes(record: &Record) -> usize {
-    let headers = record.headers.iter().map(sequor_client::Header::content_bytes);
+    let headers = record.headers.iter().map(sequor_client::Header::memory_bytes);
     let content = record.key.iter().chain(&record.value).map(|part| part.len()).chain(headers);
     content.sum::<usize>() + RECORD_OVERHEAD_BYTES
 }

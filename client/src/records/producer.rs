@@ -42,7 +42,7 @@ fn in_flight_size_bytes(record: &Record, last_topic: &mut Option<Arc<str>>) -> u
     if starts_batch {
         last_topic.clone_from(&record.topic);
     }
-    let headers: usize = record.headers.iter().map(crate::Header::content_bytes).sum();
+    let headers: usize = record.headers.iter().map(crate::Header::memory_bytes).sum();
     let content = [&record.key, &record.value].into_iter().flatten().map(bytes::Bytes::len);
     content.sum::<usize>() + headers + if starts_batch { BATCH_OVERHEAD_BYTES } else { RECORD_OVERHEAD_BYTES }
 }

@@ -95,7 +95,11 @@ impl<'a> RecordJsonFields<'a> {
         {
             let values = match headers.remove(&name) {
                 None => HeaderValues::One(value),
-                Some(before) => HeaderValues::Several([before.into_vec(), vec![value]].concat()),
+                Some(before) => {
+                    let mut values = before.into_vec();
+                    values.push(value);
+                    HeaderValues::Several(values)
+                }
             };
             headers.insert(name, values);
         }
@@ -261,6 +265,13 @@ impl<'a> RecordJson<'a> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_header_name_may_repeat_as_often_as_a_record_can_hold() {
+        let record = Record { headers: vec![Header::default(); 500_000], ..Record::new("") };
+        let fields = RecordJsonFields::new(&record);
+        assert!(matches!(&fields.headers[""], HeaderValues::Several(all) if all.len() == 500_000));
+    }
 
     #[test]
     fn text_is_quoted_and_bytes_are_in_base64() {

@@ -24,14 +24,14 @@ use std::{
     sync::Arc,
 };
 
-use bytes::{Bytes, BytesMut};
+use bytes::BytesMut;
 use sequor_cli_common::{
     exit_codes::{CliError, CliExitCode, ErrorContext as _},
     terminal::humanize::format_ungrouped_count,
 };
 use sequor_client::protocol::{
     batch::{HEADER_BYTES, Record},
-    limits::{BATCH_BYTES_MAX, KEY_BYTES_MAX},
+    limits::BATCH_BYTES_MAX,
 };
 use tokio::io::{AsyncBufRead, AsyncBufReadExt as _};
 
@@ -336,15 +336,6 @@ impl<R: AsyncBufRead + Unpin> InputReader<R> {
     /// Converts the buffered bytes into a record. `ended` is false for a line without a newline.
     fn take_buffered_record(&mut self, ended: bool) -> ReadOutcome {
         let (key, value) = self.framing.split_key_value(self.partial_record.split().freeze());
-        let found = key.as_ref().map_or(0, Bytes::len);
-        if found > KEY_BYTES_MAX {
-            let noun = self.record_noun();
-            let position = self.next_input_position();
-            return ReadOutcome::TooLong(format!(
-                "the key of {noun} {position} of the input has {found} bytes; the limit is {KEY_BYTES_MAX}"
-            ));
-        }
-
         self.next_sequence += 1;
         let record = Record { key, topic: self.topic.clone(), ..Record::new(value) };
         ReadOutcome::Record(if ended { record } else { mark_partial_line(record) })
@@ -484,7 +475,7 @@ mod tests {
     #[tokio::test]
     async fn skipped_records_do_not_shift_reported_positions() {
         let long = vec![b'x'; INPUT_RECORD_BYTES_MAX + 1];
-        let key = [&[b'k'; KEY_BYTES_MAX + 1][..], b":v"].concat();
+        let key = [&long[..], b":v"].concat();
         let all: [&[u8]; 5] = [b"a", &long, &key, b"b", &long];
         for (is_binary, input) in
             [(false, [all.join(&b'\n'), vec![b'\n']].concat()), (true, encode_length_prefixed(&all))]
@@ -535,17 +526,10 @@ mod tests {
     }
 
     #[test]
-    fn oversized_key_is_reported_with_its_position() {
-        let input = [b"k:v\n", &[b'k'; KEY_BYTES_MAX + 1][..], b":v"].concat();
-        let error = read_with_buffer_size(&RecordFraming::new(false, Some(":")), &input, 4096).unwrap_err();
-        assert!(error.to_string().starts_with("the key of line 2 "), "{error}");
-    }
-
-    #[test]
     fn largest_input_record_fits_into_a_batch() {
         let long = Record::new(vec![b'x'; INPUT_RECORD_BYTES_MAX]);
-        let with_key = Record::new(vec![b'x'; INPUT_RECORD_BYTES_MAX - KEY_BYTES_MAX])
-            .with_key(vec![b'k'; KEY_BYTES_MAX]);
+        let with_key =
+            Record::new(vec![b'x'; INPUT_RECORD_BYTES_MAX - 500_000]).with_key(vec![b'k'; 500_000]);
         for record in [long, with_key] {
             let mut builder = sequor_client::protocol::batch::BatchBuilder::new();
             builder.push(&record.with_header("line-end", "none")).unwrap();

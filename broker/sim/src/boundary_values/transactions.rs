@@ -8,7 +8,8 @@ use sequor_protocol::{
     QuotaKind, RangeQuery, RecordFilter, Rejection,
     encoding::encoded_size,
     limits::{
-        CLIENT_NAME_BYTES_MAX, FENCES_MAX, KEY_BYTES_MAX, KV_BYTES_MAX, LEASE_KEYS_BYTES_MAX, NAME_BYTES_MAX,
+        CLIENT_NAME_BYTES_MAX, FENCES_MAX, KEY_PREFIX_BYTES_MAX, KV_BYTES_MAX, LEASE_KEYS_BYTES_MAX,
+        NAME_BYTES_MAX,
     },
     stored::{StoredValue as _, kinds},
 };
@@ -132,7 +133,7 @@ impl TransactionGenerator<'_, '_> {
         }
 
         let name_bytes = self.random_source.random_size(NAME_BYTES_MAX);
-        let filter_bytes = self.random_source.random_size(KEY_BYTES_MAX);
+        let filter_bytes = self.random_source.random_size(KEY_PREFIX_BYTES_MAX);
         let filters = self.random_source.random_size(4096);
         self.generate_items(usize::MAX, |number| {
             let filter = RecordFilter {

@@ -22,10 +22,7 @@ use sequor_protocol::{
     RangeRequest, RecordFilter, RemovalId, Request, Response, RetainRequest, Sequence, StageRequest,
     StageTarget, StagedAction, SubscribeRequest, TransactionOwner, TrimRequest, WatchQuery,
     batch::{BatchBuilder, Record},
-    limits::{
-        BATCH_BYTES_MAX, BATCH_RECORDS_MAX, HEADER_NAME_BYTES_MAX, HEADERS_MAX, KEY_BYTES_MAX, LIST_MAX,
-        TOKENS_MAX, TRANSACTION_TIMEOUT_MS_MAX,
-    },
+    limits::{BATCH_BYTES_MAX, BATCH_RECORDS_MAX, LIST_MAX, TOKENS_MAX, TRANSACTION_TIMEOUT_MS_MAX},
 };
 
 use self::{in_memory_broker::SingleNodeBroker, kv_model::KeyLeaseModel};
@@ -138,9 +135,9 @@ impl LimitsHarness {
         let producers = if source.one_in(2) { self.producers.len() } else { 1 };
         let mut record = Record::new(vec![b'v'; source.random_size(BATCH_BYTES_MAX / producers.max(1))]);
         if producers == 1 {
-            record.key = source.one_in(2).then(|| vec![b'n'; source.random_size(KEY_BYTES_MAX)].into());
-            let name = Bytes::from(vec![b'h'; source.random_size(HEADER_NAME_BYTES_MAX)]);
-            let headers = if source.one_in(3) { source.random_size(HEADERS_MAX) } else { 0 };
+            record.key = source.one_in(2).then(|| vec![b'n'; source.random_size(64 << 10)].into());
+            let name = Bytes::from(vec![b'h'; source.random_size(300)]);
+            let headers = if source.one_in(3) { source.random_size(300) } else { 0 };
             record = (0..headers).fold(record, |record, _| record.with_header(name.clone(), ""));
         }
 

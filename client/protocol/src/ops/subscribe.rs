@@ -11,7 +11,7 @@ use crate::{
     StreamKind, TopicId, TopicPrefix,
     batch::Batch,
     check_topic_name,
-    limits::{KEY_BYTES_MAX, check_limit, check_producer_name},
+    limits::{KEY_PREFIX_BYTES_MAX, check_limit, check_producer_name},
     partition,
 };
 
@@ -246,7 +246,7 @@ impl Rpc for SubscribeRequest {
         }
         topic.as_deref().map_or(Ok(()), check_topic_name)?;
         producer.as_deref().map_or(Ok(()), check_producer_name)?;
-        check_limit(InvalidRequestPart::Key, keys.as_ref().map_or(0, Bytes::len), KEY_BYTES_MAX)
+        check_limit(InvalidRequestPart::Key, keys.as_ref().map_or(0, Bytes::len), KEY_PREFIX_BYTES_MAX)
     }
 }
 

@@ -99,11 +99,10 @@ pub(super) struct QueueState {
     pub(super) is_attempt_finished: bool,
 }
 
-/// Returns the size of a record's content in bytes.
+/// Returns the memory of a record's key, value and headers in bytes.
 pub(super) fn content_bytes(record: &TailRecord) -> usize {
-    let header_bytes = |header: &Header| header.name.len() + header.value.as_ref().map_or(0, Bytes::len);
     let parts = record.key.iter().chain(&record.value).map(Bytes::len);
-    parts.chain(record.headers.iter().map(header_bytes)).sum()
+    parts.chain(record.headers.iter().map(Header::memory_bytes)).sum()
 }
 
 impl QueueState {

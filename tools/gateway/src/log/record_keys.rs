@@ -4,7 +4,6 @@ use std::collections::HashMap;
 
 use axum::http::HeaderMap;
 use bytes::Bytes;
-use sequor_client::protocol::limits::KEY_BYTES_MAX;
 use serde_json::value::RawValue;
 
 use crate::server::error_response::HttpError;
@@ -40,21 +39,16 @@ impl RecordKeySource {
     /// Returns the key of a message. `number` is its position in the request, from 1.
     ///
     /// # Errors
-    /// 400 if the message has no key, or if its key is too long.
+    /// 400 if the message has no key.
     pub(super) fn key_for_message(&self, number: usize, message: &RawValue) -> Result<Bytes, HttpError> {
-        let key = match self {
-            Self::Same(key) => key.clone(),
+        match self {
+            Self::Same(key) => Ok(key.clone()),
             Self::Field(name) => json_field_bytes(message, name).ok_or_else(|| {
                 HttpError::malformed(format!(
                     "message {number} has no string or number in the field {name:?}"
                 ))
-            })?,
-        };
-        if key.len() > KEY_BYTES_MAX {
-            let text = format!("the key of message {number} has more than {KEY_BYTES_MAX} bytes");
-            return Err(HttpError::malformed(text));
+            }),
         }
-        Ok(key)
     }
 }
 

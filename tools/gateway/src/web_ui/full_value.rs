@@ -8,7 +8,7 @@ use axum::{
 use sequor_cli_common::{exit_codes::CliError, terminal::sanitize::sanitize_lines};
 use sequor_client::{
     Client,
-    protocol::{Revision, limits::KEY_BYTES_MAX},
+    protocol::{Revision, limits::KV_KEY_BYTES_MAX},
 };
 
 use super::{
@@ -27,7 +27,7 @@ pub(crate) async fn serve_full_value(client: &Client, request: Request) -> Resul
     }
 
     let query = request.uri().query().unwrap_or_default();
-    let key = decode_key_id(&query_parameter(query, "key", 2 * KEY_BYTES_MAX)?)?;
+    let key = decode_key_id(&query_parameter(query, "key", 2 * KV_KEY_BYTES_MAX)?)?;
     let key = key.ok_or_else(|| HttpError::malformed("`key` is required"))?;
     let revision = query_parameter(query, "revision", DIGITS_MAX)?.parse();
     let revision = revision.map_err(|_| HttpError::malformed("`revision` must be a number"))?;

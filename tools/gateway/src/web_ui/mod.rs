@@ -37,7 +37,7 @@ use percent_encoding::percent_decode_str;
 use sequor_cli_common::exit_codes::{CliError, CliExitCode};
 use sequor_client::{
     Client,
-    protocol::limits::{KEY_BYTES_MAX, NAME_BYTES_MAX},
+    protocol::limits::{KV_KEY_BYTES_MAX, NAME_BYTES_MAX},
 };
 use tokio::{
     sync::{Notify, watch},
@@ -114,8 +114,8 @@ impl WebUi {
 
         let query = request.uri().query().unwrap_or_default();
         let producers = query_parameter(query, "producer", NAME_BYTES_MAX - 1)?;
-        let key = query_parameter(query, "key", 2 * KEY_BYTES_MAX)?;
-        let keys = key_browser::KeyFilter::new(query_parameter(query, "prefix", KEY_BYTES_MAX)?, &key)?;
+        let key = query_parameter(query, "key", 2 * KV_KEY_BYTES_MAX)?;
+        let keys = key_browser::KeyFilter::new(query_parameter(query, "prefix", KV_KEY_BYTES_MAX)?, &key)?;
         let User { name, client, response_budget, .. } = user;
         let feed_key = (name.clone(), producers.clone());
         let records = self

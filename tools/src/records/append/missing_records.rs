@@ -245,7 +245,7 @@ fn record_content_digest(record: &Record) -> [u8; 16] {
 
 #[cfg(test)]
 mod tests {
-    use sequor_client::protocol::{batch::BatchBuilder, limits::KEY_BYTES_MAX};
+    use sequor_client::protocol::batch::BatchBuilder;
 
     use super::*;
     use crate::records::{
@@ -284,8 +284,7 @@ mod tests {
 
     #[test]
     fn largest_input_record_fits_a_batch_with_both_headers() {
-        let longest = Record::new(vec![b'x'; INPUT_RECORD_BYTES_MAX - KEY_BYTES_MAX])
-            .with_key(vec![b'k'; KEY_BYTES_MAX]);
+        let longest = Record::new(vec![b'x'; INPUT_RECORD_BYTES_MAX - 500_000]).with_key(vec![b'k'; 500_000]);
         BatchBuilder::new()
             .push(&mark_partial_line(longest).with_header(LATE_HEADER.0, LATE_HEADER.1))
             .unwrap();

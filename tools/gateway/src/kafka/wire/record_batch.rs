@@ -19,9 +19,9 @@ use prost::encoding::decode_varint;
 use sequor_client::{
     CompressionCodec, Header, Record,
     protocol::{
-        Epoch, InvalidRequestPart, ProducerId, Rejection, Sequence,
+        Epoch, ProducerId, Sequence,
         batch::{Batch, BatchBuilder, BatchPushError},
-        limits::{BATCH_BYTES_MAX, BATCH_RECORDS_MAX, DECOMPRESSED_BYTES_MAX, HEADERS_MAX},
+        limits::{BATCH_BYTES_MAX, BATCH_RECORDS_MAX, DECOMPRESSED_BYTES_MAX},
     },
 };
 
@@ -139,11 +139,13 @@ pub(in crate::kafka) fn decode(mut batch: Bytes, topic: Arc<str>, now_ms: i64) -
     builder.reserve(expected_bytes);
     let mut rest = &records[..];
     for index in 0..count {
-        let record = take_record(&mut rest).ok_or_else(|| {
-            invalid_batch_error(format!(
-                "record {index} is malformed, or has more than {HEADERS_MAX} headers"
-            ))
-        })?;
+        let malformed = || invalid_batch_error(format!("record {index} is malformed"));
+        let body = take_nullable_bytes(&mut rest).flatten().ok_or_else(malformed)?;
+        // This also bounds the memory for the record's headers.
+        if body.len() > BATCH_BYTES_MAX {
+            return Err(too_large_error());
+        }
+        let record = parse_record(body).ok_or_else(malformed)?;
         let timestamp = base_timestamp.wrapping_add(record.timestamp_delta);
         if timestamp > now_ms + TIMESTAMP_AHEAD_MS_MAX {
             let text =
@@ -151,15 +153,7 @@ pub(in crate::kafka) fn decode(mut batch: Bytes, topic: Arc<str>, now_ms: i64) -
             return Err(KafkaError::new(ResponseError::InvalidTimestamp, text));
         }
 
-        record.push_to(&mut builder, timestamp, &records).map_err(|error| match error {
-            BatchPushError::Record(
-                rejection @ Rejection::TooLarge {
-                    what: InvalidRequestPart::Key | InvalidRequestPart::Headers,
-                    ..
-                },
-            ) => invalid_batch_error(format!("record {index}: {rejection}")),
-            _ => too_large_error(),
-        })?;
+        record.push_to(&mut builder, timestamp, &records).map_err(|_| too_large_error())?;
     }
 
     if !rest.is_empty() {
@@ -204,14 +198,14 @@ impl KafkaRecord<'_> {
     }
 }
 
-fn take_record<'a>(rest: &mut &'a [u8]) -> Option<KafkaRecord<'a>> {
-    let body = &mut take_nullable_bytes(rest)??;
+fn parse_record(mut body: &[u8]) -> Option<KafkaRecord<'_>> {
+    let body = &mut body;
     let _attributes = body.try_get_u8().ok()?;
     let timestamp_delta = take_varint(body)?;
     let _offset_delta = take_varint(body)?;
     let key = take_nullable_bytes(body)?;
     let value = take_nullable_bytes(body)?;
-    let count = usize::try_from(take_varint(body)?).ok().filter(|count| *count <= HEADERS_MAX)?;
+    let count = usize::try_from(take_varint(body)?).ok()?;
     let mut headers = Vec::new();
     for _ in 0..count {
         headers.push((take_nullable_bytes(body)??, take_nullable_bytes(body)?));
@@ -253,6 +247,7 @@ mod tests {
 
     fn from_kafka(batch: Vec<u8>) -> Result<Vec<Record>, ResponseError> {
         let stored = decode(batch.into(), "t".into(), 0).map_err(|error| error.code)?;
+        let stored = stored.decompressed().unwrap();
         Ok(stored.records().map(|record| Record { topic: None, ..record.unwrap() }).collect())
     }
 
@@ -271,6 +266,13 @@ mod tests {
     #[test]
     fn records_survive_both_conversions() {
         assert_eq!(from_kafka(to_kafka(&sample_records())).unwrap(), sample_records());
+    }
+
+    #[test]
+    fn a_record_may_have_a_large_key_and_many_headers() {
+        let record = Record::new("x").with_key("k".repeat(100_000)).with_header("n".repeat(1000), "");
+        let records = [(0..1000).fold(record, |record, _| record.with_header("attempt", "1"))];
+        assert_eq!(from_kafka(to_kafka(&records)).unwrap(), records);
     }
 
     #[test]
