@@ -8,6 +8,7 @@ use axum::http::Request;
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use http_body_util::BodyExt as _;
 use hyper::body::Incoming;
+use rustix::process::Signal;
 use sequor_broker::{setup::CertificateValidity, testing::Cluster};
 use sequor_client::{
     Client, KeyRange, Op, Transaction,
@@ -514,4 +515,24 @@ async fn acls_apply_to_every_key_including_keys_attached_to_a_lease() {
     ops.call("kv/compaction", json!({ "revision": 2 })).await.unwrap();
     shop.call("lease/revoke", lease.clone()).await.unwrap();
     assert_eq!(shop.call("lease/revoke", lease).await.unwrap_err(), "etcdserver: requested lease not found");
+}
+
+#[test]
+async fn stopping_gateway_does_not_tell_its_watchers_that_there_is_no_leader() {
+    let cluster = Cluster::start(1).await.unwrap();
+    let gateway = Gateway::start(&cluster);
+    let etcd = Etcd::for_gateway(&gateway);
+    let mut watches = Vec::new();
+    for _ in 0..120 {
+        let mut watch = etcd.watch(json!({ "key": to_base64("a") })).await;
+        assert_eq!(watch.next().await["created"], true);
+        watches.push(watch);
+    }
+
+    gateway.signal(Signal::TERM);
+    for Lines(mut body) in watches {
+        while let Some(Ok(frame)) = body.frame().await {
+            assert!(!format!("{frame:?}").contains("no leader"), "{frame:?}");
+        }
+    }
 }

@@ -326,12 +326,15 @@ impl CallContext {
         async move {
             let Some(mut health) = health else { return pending().await };
             while health.wait_for(|health| health.leader.is_none()).await.is_ok() {
-                let is_back = async { health.wait_for(|health| health.leader.is_some()).await.is_ok() };
-                if timeout(LEADERLESS_TIMEOUT, is_back).await != Ok(true) {
-                    break;
+                if timeout(LEADERLESS_TIMEOUT, health.wait_for(|health| health.leader.is_some()))
+                    .await
+                    .is_err()
+                {
+                    return no_leader();
                 }
             }
-            no_leader()
+            // The gateway is stopping. Its clients resume at another one when their connections close.
+            pending().await
         }
     }
 }
