@@ -199,7 +199,9 @@ impl Config {
     }
 
     /// Returns a new random number, such as the seed of a client. A simulated cluster makes it deterministic.
-    pub(crate) fn random_seed(&self) -> u64 {
+    #[doc(hidden)]
+    #[must_use]
+    pub fn random_seed(&self) -> u64 {
         #[cfg(feature = "test-transport")]
         if let Some(transport) = &self.test_transport {
             return transport.seed();
@@ -208,7 +210,8 @@ impl Config {
     }
 
     /// Spawns a task of the client. In a simulation, the task makes no progress while its process is paused.
-    pub(crate) fn spawn<T: Send + 'static>(
+    #[doc(hidden)]
+    pub fn spawn<T: Send + 'static>(
         &self,
         task: impl Future<Output = T> + Send + 'static,
     ) -> tokio::task::JoinHandle<T> {

@@ -146,13 +146,14 @@ impl LeaseRenewer {
     async fn run(&self, client: &Client) {
         while let Some(next) = self.spawn_revokes_and_schedule(client) {
             tokio::select! {
-                () = self.state_changed.notified() => {}
+                biased;
                 () = sleep_until(next) => {
                     let due = self.take_due_renewals();
                     if !due.is_empty() {
                         client.spawn(|client| async move { client.lease_renewer().renew(&client, due).await });
                     }
                 }
+                () = self.state_changed.notified() => {}
             }
         }
     }

@@ -5,6 +5,7 @@ use std::{future::pending, time::Duration};
 use tokio::{sync::watch, time::timeout};
 
 use crate::{
+    Config,
     client::Client,
     error::CallError,
     locks::suspend_aware_clock::Stopwatch,
@@ -189,11 +190,17 @@ impl Client {
         ttl: Duration,
     ) -> Result<Lease, CallError> {
         let sent_at = Stopwatch::start(self.config());
-        let id = self.leases().grant_for_instance(Instance(rand::random()), ttl, purpose).await?;
+        let id = self.leases().grant_for_instance(random_instance(self.config()), ttl, purpose).await?;
         let (renewals, renewed) = watch::channel(Some(sent_at));
         self.lease_renewer().register(self, id, ttl, renewals);
         Ok(Lease { client: self.clone(), id, ttl, last_renewal: renewed })
     }
+}
+
+/// Returns a new instance id. A simulated cluster makes it deterministic.
+fn random_instance(config: &Config) -> Instance {
+    let [high, low] = [config.random_seed(), config.random_seed()].map(u128::from);
+    Instance((high << 64 | low).to_le_bytes())
 }
 
 /// Manages leases that this client does not keep alive. Created by [`Client::leases`].
@@ -219,7 +226,7 @@ impl Leases<'_> {
     /// the cluster has too many leases. Returns [`CallError::TimedOut`] or [`CallError::Unknown`] on a timeout, and
     /// [`CallError::Closed`] if the client is closed.
     pub async fn grant(self, ttl: Duration) -> Result<LeaseId, CallError> {
-        self.grant_for_instance(Instance(rand::random()), ttl, SessionPurpose::Lease).await
+        self.grant_for_instance(random_instance(self.client.config()), ttl, SessionPurpose::Lease).await
     }
 
     /// Grants a lease. If `instance` already has a live lease, returns that lease without renewing it.
