@@ -199,6 +199,31 @@ define_bugs! {
     /// A handler loop commits several records with the state after the first of them.
     GroupCommitKeepsFirstState,
 
+    // Found by the simulator of the Kafka gateway.
+
+    /// A delayed `InitProducerId` aborts the open transaction.
+    InitWithoutReceipt,
+    /// A delayed `AddPartitionsToTxn` adds its partitions to a later transaction.
+    AddPartitionsWithoutReceipt,
+    /// A delayed `EndTxn` ends a later transaction.
+    EndTxnWithoutReceipt,
+    /// A delayed `TxnOffsetCommit` replaces later offsets.
+    OffsetCommitWithoutReceipt,
+    /// A delayed batch of an aborted transaction joins a later one.
+    BatchWithoutReceipt,
+    /// A batch joins a transaction that has not added its partition.
+    BatchWithoutPartition,
+    /// A transaction replaces an offset that a consumer has committed in the meantime.
+    PendingOffsetRewinds,
+    /// The end offset of a compacted topic ignores open transactions.
+    BarrierIgnoresTransactions,
+    /// A partition gets a new owner while a transaction has pending offsets for it.
+    HandoverIgnoresTransactions,
+    /// A member is removed one second after its last contact if its connection has ended.
+    DisconnectEvictsMember,
+    /// A new coordinator does not fence the previous one.
+    AdoptionNotStored,
+
     // Found by the supervisor's simulator.
 
     /// A process has no watchdog, and keeps running after its lease holder has died.

@@ -7,12 +7,7 @@
 //! Kafka handles the requests of a connection one after another, and so does the writer. Only batches are submitted
 //! ahead, because the brokers enforce their order.
 
-use std::{
-    net::IpAddr,
-    pin::pin,
-    sync::Arc,
-    time::{Duration, Instant},
-};
+use std::{net::IpAddr, pin::pin, sync::Arc, time::Duration};
 
 use bytes::{BufMut as _, Bytes};
 use futures_util::future::BoxFuture;
@@ -54,32 +49,21 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
 /// A response that is being computed. It is empty if the request has none.
 pub(super) type PendingResponse<'a> = BoxFuture<'a, Result<Bytes, ProtocolError>>;
 
-/// Tells whether and when a client's connection has ended.
+/// Tells whether a client's connection has ended.
 #[derive(Clone, Debug)]
-pub(super) struct Liveness(watch::Receiver<Option<Instant>>);
+pub(super) struct Liveness(watch::Receiver<()>);
 
 /// Ends a [`Liveness`] when it is dropped.
-#[derive(Debug)]
-pub(super) struct LivenessGuard(watch::Sender<Option<Instant>>);
-
-impl Drop for LivenessGuard {
-    fn drop(&mut self) {
-        self.0.send_replace(Some(Instant::now()));
-    }
-}
+pub(super) type LivenessGuard = watch::Sender<()>;
 
 impl Liveness {
     pub(super) fn channel() -> (LivenessGuard, Self) {
-        let (sender, receiver) = watch::channel(None);
-        (LivenessGuard(sender), Self(receiver))
-    }
-
-    pub(super) fn closed_at(&self) -> Option<Instant> {
-        *self.0.borrow()
+        let (sender, receiver) = watch::channel(());
+        (sender, Self(receiver))
     }
 
     pub(super) fn is_closed(&self) -> bool {
-        self.closed_at().is_some()
+        self.0.has_changed().is_err()
     }
 
     pub(super) async fn closed(&self) {
@@ -134,6 +118,7 @@ pub(super) async fn serve_connection(
 
         let (open, liveness) = Liveness::channel();
         let request_permits = Semaphore::new(IN_FLIGHT_MAX as usize);
+        let fence = ConnectionFence::new(user.client.config().random_seed());
         let connection = Connection {
             server: Arc::clone(&server),
             user,
@@ -141,7 +126,7 @@ pub(super) async fn serve_connection(
             liveness,
             producers: ProducerCache::default(),
             failed_batches: FailedBatches::default(),
-            fence: ConnectionFence::new(),
+            fence,
             fetch_session: Mutex::default(),
             anonymous_pipeline: AnonymousPipeline::default(),
             request_permits,
@@ -171,6 +156,11 @@ impl Connection {
     /// Reads the user's current permissions.
     pub(super) async fn fetch_permissions(&self) -> Result<Permissions, KafkaError> {
         self.server.users.fetch_permissions(&self.user).await
+    }
+
+    /// Returns a random number. A simulation makes it deterministic.
+    pub(super) fn random(&self) -> u64 {
+        self.user.client.config().random_seed()
     }
 
     /// Waits until all requests before the one that the reader is handling have their responses.

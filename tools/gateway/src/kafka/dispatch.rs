@@ -47,7 +47,7 @@ pub(super) async fn handle_request(
             header.encode_response(&transactions::init::init_producer_id(connection, it, &header).await)
         }
         Request::AddPartitionsToTxn(it) => {
-            header.encode_response(&transactions::begin::add_partitions(connection, it, version).await)
+            header.encode_response(&transactions::begin::add_partitions(connection, it, &header).await)
         }
         Request::AddOffsetsToTxn(it) => {
             header.encode_response(&transactions::begin::add_offsets(connection, it, version).await)

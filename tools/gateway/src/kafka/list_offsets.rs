@@ -1,7 +1,7 @@
 //! `ListOffsets`: the first offset of a partition, its end offset, or the first record at or after a timestamp
 //! (KIP-79).
 
-use std::ops::Range;
+use std::{collections::BTreeSet, ops::Range, time::Duration};
 
 use futures_util::future::join_all;
 use kafka_protocol::{
@@ -13,7 +13,7 @@ use kafka_protocol::{
     },
 };
 use sequor_client::{
-    Client, Offset, RecordFilter,
+    Client, Kv, Offset, RecordFilter,
     protocol::{GetEndRequest, OffsetSpec},
 };
 use tokio::{sync::Semaphore, time::timeout};
@@ -22,7 +22,8 @@ use super::{
     REQUEST_TIMEOUT,
     connection::Connection,
     error::{ErrorFields as _, Result},
-    topics::{fetch_topic_bounds, partition_name},
+    topics::{config::TopicConfig, fetch_topic_bounds, partition_name},
+    transactions::barrier::wait_for_open_transactions,
 };
 
 /// The timestamp that requests the end offset.
@@ -36,8 +37,14 @@ const EARLIEST_LOCAL: i64 = -4;
 const LATEST_TIERED: i64 = -5;
 /// The offset or timestamp of a record that does not exist.
 const NONE: i64 = -1;
-/// Maximum number of topics that one request looks up concurrently.
+/// The isolation level whose end offset includes open transactions in Kafka. It is the default.
+const READ_UNCOMMITTED: i8 = 0;
+/// Maximum number of partitions that one request looks up concurrently.
 const CONCURRENCY: usize = 16;
+/// The first version whose clients retry `OFFSET_NOT_AVAILABLE` (KIP-207). Streams and Connect use a later one.
+const BARRIER_VERSION_MIN: i16 = 5;
+/// Maximum time that a request waits for open transactions. Some clients give up after 10 s.
+const BARRIER_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(super) async fn list_offsets(
     connection: &Connection,
@@ -45,31 +52,84 @@ pub(super) async fn list_offsets(
     version: i16,
 ) -> ListOffsetsResponse {
     let permits = &Semaphore::new(CONCURRENCY);
-    let topics = request.topics.into_iter().map(|ListOffsetsTopic { name, partitions, .. }| async move {
+    let blocked = &wait_for_barrier(connection, &request, version, permits).await;
+    let find = async |topic: &str, partition: &ListOffsetsPartition| {
         let _permit = permits.acquire().await;
-        let mut responses = Vec::new();
-        for partition in partitions {
-            let found = find_offset_and_timestamp(&connection.user.client, &name, &partition, version).await;
-            let (offset, timestamp) = *found.as_ref().unwrap_or(&(NONE, NONE));
-            let response =
-                ListOffsetsPartitionResponse::default().with_partition_index(partition.partition_index);
-            responses.push(
-                response.with_error_code(found.error_code()).with_offset(offset).with_timestamp(timestamp),
-            );
+        let name = partition_name(topic, partition.partition_index)?;
+        let found = find_offset_and_timestamp(&connection.user.client, &name, partition, version).await?;
+        if partition.timestamp == LATEST && blocked.contains(&name) {
+            return Err(ResponseError::OffsetNotAvailable.into());
         }
-        ListOffsetsTopicResponse::default().with_name(name).with_partitions(responses)
+        Ok(found)
+    };
+
+    let mut topics = Vec::new();
+    for topic in &request.topics {
+        let lookups: Vec<_> = topic.partitions.iter().map(|partition| find(&topic.name, partition)).collect();
+        topics.push(join_all(lookups));
+    }
+    let found = join_all(topics).await;
+    ListOffsetsResponse::default().with_topics(request.topics.iter().zip(found).map(to_response).collect())
+}
+
+fn to_response((topic, found): (&ListOffsetsTopic, Vec<Result<(i64, i64)>>)) -> ListOffsetsTopicResponse {
+    let partitions = topic.partitions.iter().zip(found).map(|(partition, found)| {
+        let (offset, timestamp) = *found.as_ref().unwrap_or(&(NONE, NONE));
+        ListOffsetsPartitionResponse::default()
+            .with_partition_index(partition.partition_index)
+            .with_error_code(found.error_code())
+            .with_offset(offset)
+            .with_timestamp(timestamp)
     });
-    ListOffsetsResponse::default().with_topics(join_all(topics).await)
+    ListOffsetsTopicResponse::default().with_name(topic.name.clone()).with_partitions(partitions.collect())
+}
+
+/// Waits for the open transactions on the compacted partitions whose `read_uncommitted` end offset is requested.
+/// Returns the partitions for which that takes too long, or fails.
+async fn wait_for_barrier(
+    connection: &Connection,
+    request: &ListOffsetsRequest,
+    version: i16,
+    permits: &Semaphore,
+) -> BTreeSet<String> {
+    if request.isolation_level != READ_UNCOMMITTED || version < BARRIER_VERSION_MIN {
+        return BTreeSet::new();
+    }
+    let kv = &connection.server.users.gateway_user.kv;
+    let lookups: Vec<_> =
+        request.topics.iter().map(|topic| compacted_partitions(kv, topic, permits)).collect();
+    let mut partitions: BTreeSet<_> = join_all(lookups).await.into_iter().flatten().collect();
+    if partitions.is_empty() {
+        return partitions;
+    }
+
+    // From version 10 on, the request has the client's timeout (KIP-1075).
+    let client_timeout_ms = u64::try_from(request.timeout_ms).ok().filter(|ms| version >= 10 && *ms > 0);
+    let wait =
+        client_timeout_ms.map_or(BARRIER_TIMEOUT, |ms| BARRIER_TIMEOUT.min(Duration::from_millis(ms / 2)));
+    let Ok(permissions) = connection.fetch_permissions().await else { return partitions };
+    // The brokers reject the lookup of the others.
+    partitions.retain(|partition| permissions.can_describe(partition));
+    wait_for_open_transactions(kv, &partitions, wait).await.unwrap_or(partitions)
+}
+
+/// Returns the partitions whose end offset is requested, unless the topic is known not to be compacted.
+async fn compacted_partitions(kv: &Kv, topic: &ListOffsetsTopic, permits: &Semaphore) -> Vec<String> {
+    let _permit = permits.acquire().await;
+    let ends = topic.partitions.iter().filter(|it| it.timestamp == LATEST);
+    let names: Vec<_> = ends.filter_map(|it| partition_name(&topic.name, it.partition_index).ok()).collect();
+    let is_compacted =
+        !names.is_empty() && TopicConfig::may_be_compacted(kv, &topic.name).await.unwrap_or(true);
+    if is_compacted { names } else { Vec::new() }
 }
 
 /// Returns an offset and the timestamp of its record.
 async fn find_offset_and_timestamp(
     client: &Client,
-    topic: &str,
+    name: &str,
     partition: &ListOffsetsPartition,
     version: i16,
 ) -> Result<(i64, i64)> {
-    let name = &partition_name(topic, partition.partition_index)?;
     let bounds = fetch_topic_bounds(client, name).await?;
     let found = match (partition.timestamp, version) {
         (LATEST, _) => Some((bounds.end, NONE)),

@@ -13,6 +13,7 @@
 //! | `stored.rs`, `object_name.rs` | the kinds of keys, their names and their values |
 //! | `sweeper.rs` | expiry of producers, transactions and groups |
 //! | `user.rs` | principals and their permissions |
+//! | `sim/` | the deterministic simulation of gateways and clients |
 //!
 //! Each partition is a sequor topic, whose name identifies it throughout this module (`topics::partition_name`). All
 //! state is in the cluster, so any gateway can crash.
@@ -30,6 +31,8 @@ mod list_offsets;
 mod object_name;
 mod produce;
 mod sasl;
+#[cfg(test)]
+mod sim;
 mod stored;
 mod sweeper;
 mod topics;
@@ -79,7 +82,7 @@ impl KafkaServer {
         let users = Users::new(client.clone(), watches_max, response_budget);
         let server = Arc::new(Self { auth, users, gateways, coordinator, timeline_hash });
         let shared = Arc::clone(&server);
-        tokio::spawn(async move {
+        config.spawn(async move {
             tokio::join!(
                 shared.gateways.track_live_gateways(&client),
                 shared.coordinator.run(),

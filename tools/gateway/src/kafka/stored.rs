@@ -18,7 +18,7 @@ use super::{
     groups::{GROUP_TYPE, expiry::LastActive, pending_offsets::PendingOffsets},
     sweeper::LogMarks,
     topics::config::TopicConfig,
-    transactions::state::TransactionState,
+    transactions::{added_partitions::AddedPartitions, state::TransactionState},
 };
 use crate::server::{error_response::format_error_chain, registry::NAMESPACE};
 
@@ -30,6 +30,8 @@ pub(super) const TOPIC_CONFIG: KeyKind = NAMESPACE.kind("kafka-topic-config");
 pub(super) const PRODUCER_SWEEP: KeyKind = NAMESPACE.kind("kafka-producer-sweep");
 /// The [`TransactionState`] of a transactional id. The key also owns its staged transaction.
 pub(super) const TRANSACTION_STATE: KeyKind = Namespace::new("transaction").kind("state");
+/// The [`AddedPartitions`] of a transactional id's open transaction.
+pub(super) const ADDED_PARTITIONS: KeyKind = Namespace::new("transaction").kind("partitions");
 /// [`PendingOffsets`] of a group. The suffix is the transactional id.
 pub(super) const PENDING_OFFSETS: KeyKind = Namespace::GROUP.kind("pending-offsets");
 /// When a group was [`LastActive`].
@@ -40,6 +42,7 @@ const STORED_TYPES: &[StoredType] = &[
     StoredType::new::<StoredTopicConfig>(TOPIC_CONFIG),
     StoredType::new::<LogMarks>(PRODUCER_SWEEP),
     StoredType::new::<TransactionState>(TRANSACTION_STATE),
+    StoredType::new::<AddedPartitions>(ADDED_PARTITIONS),
     StoredType::new::<PendingOffsets>(PENDING_OFFSETS),
     StoredType::new::<LastActive>(GROUP_LAST_ACTIVE),
 ];
@@ -98,6 +101,7 @@ mod tests {
         add_golden_samples(GoldenSamples::default())
             .with(&LogMarks::sample())
             .with(&TransactionState::sample())
+            .with(&AddedPartitions::sample())
             .with(&PendingOffsets::sample())
             .with(&LastActive(1000))
             .with(&StoredTopicConfig { topic: TopicId(7), config: TopicConfig::default() })

@@ -33,7 +33,7 @@ impl Registry {
     /// Starts a task that keeps this gateway registered, and waits for its first attempt.
     pub(crate) async fn register_gateway(self, client: Client, address: String) {
         let (attempted, first_attempt) = oneshot::channel::<()>();
-        tokio::spawn(async move {
+        client.config().clone().spawn(async move {
             let mut attempted = Some(attempted);
             loop {
                 let slot = client

@@ -71,6 +71,11 @@ impl Member {
         (&self.id, self.generation)
     }
 
+    pub(super) async fn leave(&self, kafka: &mut KafkaClient, group: &str) {
+        let request = LeaveGroupRequest::default().with_group_id(group_id(group));
+        assert_eq!(kafka.call(1, &request.with_member_id(to_str_bytes(&self.id))).await.error_code, 0);
+    }
+
     async fn heartbeat(&self, kafka: &mut KafkaClient, group: &str) -> Result<()> {
         let request =
             HeartbeatRequest::default().with_group_id(group_id(group)).with_member_id(to_str_bytes(&self.id));
@@ -84,7 +89,7 @@ async fn find_coordinator(kafka: &mut KafkaClient, group: &str) -> Option<String
 }
 
 #[test]
-async fn a_member_is_replaced_when_its_connection_ends_and_can_then_no_longer_commit() {
+async fn a_member_that_was_replaced_can_no_longer_commit() {
     let (_cluster, gateway, native) = start().await;
     native.topics().create("orders", TopicRetention::Inherited).await.unwrap();
     let mut first = KafkaClient::connect(&gateway).await;
@@ -92,11 +97,12 @@ async fn a_member_is_replaced_when_its_connection_ends_and_can_then_no_longer_co
     let old = Member::join(&mut first, "billing").await.unwrap();
     first.commit("billing", old.id_and_generation(), 5).await.unwrap();
 
-    let disconnect = async move {
+    let leave = async move {
         while old.heartbeat(&mut first, "billing").await != Err(RebalanceInProgress) {}
+        old.leave(&mut first, "billing").await;
         old
     };
-    let (new, old) = tokio::join!(Member::join(&mut second, "billing"), disconnect);
+    let (new, old) = tokio::join!(Member::join(&mut second, "billing"), leave);
     assert_eq!(second.commit("billing", old.id_and_generation(), 9).await, Err(UnknownMemberId));
     assert_eq!(second.commit("billing", ("", -1), 9).await, Err(UnknownMemberId));
     assert_eq!(second.committed_offset("billing").await, Ok((5, "5".into())));
@@ -185,9 +191,7 @@ async fn a_coordinator_with_an_outdated_copy_of_a_group_cannot_commit() {
     stale.produce("orders", ANONYMOUS, &["a"]).await.unwrap();
 
     let old = Member::join(&mut stale, "g").await.unwrap();
-    let leave =
-        LeaveGroupRequest::default().with_group_id(group_id("g")).with_member_id(to_str_bytes(&old.id));
-    assert_eq!(current.call(1, &leave).await.error_code, 0);
+    old.leave(&mut current, "g").await;
     assert_eq!(stale.commit("g", old.id_and_generation(), 1).await, Err(UnknownMemberId));
     assert_eq!(current.committed_offset("g").await, Ok((-1, String::new())));
 }
@@ -235,9 +239,7 @@ async fn the_command_line_changes_a_kafka_group_only_after_its_members_have_left
     let delete = "consumer delete kafka/g/orders#0 --yes";
     assert_eq!((sequor(seek).0, sequor(delete).0), (3, 3));
 
-    let leave =
-        LeaveGroupRequest::default().with_group_id(group_id("g")).with_member_id(to_str_bytes(&member.id));
-    kafka.call(1, &leave).await;
+    member.leave(&mut kafka, "g").await;
     assert_eq!((sequor(seek).0, kafka.committed_offset("g").await.unwrap().0), (0, 1));
     assert_eq!((sequor(delete).0, kafka.committed_offset("g").await.unwrap().0), (0, -1));
 }
@@ -254,8 +256,7 @@ async fn a_group_with_offsets_stores_when_it_became_empty_until_it_is_deleted() 
         if has_offset {
             kafka.commit("g", member.id_and_generation(), 0).await.unwrap();
         }
-        let leave = LeaveGroupRequest::default().with_group_id(group_id("g"));
-        kafka.call(1, &leave.with_member_id(to_str_bytes(&member.id))).await;
+        member.leave(&mut kafka, "g").await;
         assert_eq!(native.kv().get(key.clone()).await.unwrap().is_some(), has_offset);
     }
 

@@ -240,6 +240,28 @@ async fn the_offset_in_a_deleted_topic_is_out_of_range_for_the_id_of_its_success
     }
 }
 
+/// Returns the first offset of partition 0.
+async fn delete_records(kafka: &mut KafkaClient, topic: &str, before: i64) -> Result<i64> {
+    let partitions = vec![DeleteRecordsPartition::default().with_offset(before)];
+    let topics =
+        vec![DeleteRecordsTopic::default().with_name(to_topic_name(topic)).with_partitions(partitions)];
+    let deleted =
+        &kafka.call(1, &DeleteRecordsRequest::default().with_topics(topics)).await.topics[0].partitions[0];
+    error_code_to_result(deleted.error_code, deleted.low_watermark)
+}
+
+#[test]
+async fn records_of_a_compacted_topic_are_deleted_only_if_its_policy_allows_it() {
+    let (_cluster, gateway, _) = start().await;
+    let kafka = &mut KafkaClient::connect(&gateway).await;
+    create(kafka, "schemas", &[("cleanup.policy", "compact")]).await.unwrap();
+    kafka.produce("schemas", ANONYMOUS, &["a"]).await.unwrap();
+    assert_eq!(delete_records(kafka, "schemas", 1).await, Err(PolicyViolation));
+
+    alter_topic_setting(kafka, "schemas", "cleanup.policy", "compact,delete").await.unwrap();
+    assert_eq!(delete_records(kafka, "schemas", 1).await, Ok(1));
+}
+
 #[test]
 async fn deleting_records_moves_the_first_offset() {
     let (_cluster, gateway, native) = start().await;
@@ -247,12 +269,7 @@ async fn deleting_records_moves_the_first_offset() {
     kafka.produce("t", ANONYMOUS, &["a", "b", "c"]).await.unwrap();
 
     for (offset, expected) in [(4, Err(OffsetOutOfRange)), (2, Ok(2)), (1, Ok(2))] {
-        let partitions = vec![DeleteRecordsPartition::default().with_offset(offset)];
-        let topics =
-            vec![DeleteRecordsTopic::default().with_name(to_topic_name("t")).with_partitions(partitions)];
-        let deleted = &kafka.call(1, &DeleteRecordsRequest::default().with_topics(topics)).await.topics[0]
-            .partitions[0];
-        assert_eq!(error_code_to_result(deleted.error_code, deleted.low_watermark), expected);
+        assert_eq!(delete_records(&mut kafka, "t", offset).await, expected);
     }
     assert_eq!(stored_values(&native, "t").await, ["c"]);
 }

@@ -38,6 +38,20 @@ async fn offsets_take_effect_only_with_the_commit() {
 }
 
 #[test]
+async fn transaction_rewinds_an_offset_unless_it_was_committed_later() {
+    let (_cluster, gateway, _) = start().await;
+    let producer = &mut start_transaction(&gateway).await;
+    producer.send_offset(NO_MEMBER, 1).await.unwrap();
+    producer.kafka.commit("billing", NO_MEMBER, 3).await.unwrap();
+    producer.end(COMMIT).await.unwrap();
+    assert_eq!(stable_offset(producer).await, Ok(3));
+
+    producer.send_offset(NO_MEMBER, 2).await.unwrap();
+    producer.end(COMMIT).await.unwrap();
+    assert_eq!(stable_offset(producer).await, Ok(2));
+}
+
+#[test]
 async fn delayed_offsets_do_not_join_the_next_transaction() {
     for (outcome, expected) in [(COMMIT, 2), (ABORT, -1)] {
         let (_cluster, gateway, _) = start().await;
@@ -85,7 +99,7 @@ async fn handover_fences_a_transaction_with_pending_offsets() {
     let mut consumer = KafkaClient::connect(&gateway).await;
     let old = Member::join(&mut consumer, "billing").await.unwrap();
     producer.send_offset(old.id_and_generation(), 1).await.unwrap();
-    drop(consumer);
+    old.leave(&mut consumer, "billing").await;
 
     let successor = &mut Producer::start(&gateway, "another id").await;
     Member::join(&mut successor.kafka, "billing").await.unwrap();

@@ -5,15 +5,17 @@ use std::time::Duration;
 use kafka_protocol::{
     ResponseError::*,
     messages::{
-        DescribeProducersRequest, DescribeTransactionsRequest, EndTxnRequest, ListTransactionsRequest,
+        DescribeProducersRequest, DescribeTransactionsRequest, EndTxnRequest, ListOffsetsRequest,
+        ListTransactionsRequest,
         describe_producers_request::TopicRequest,
+        list_offsets_request::{ListOffsetsPartition, ListOffsetsTopic},
     },
 };
 use rustix::process::Signal;
 use sequor_broker::testing::Cluster;
 use sequor_client::Client;
 
-use super::{test_client::*, transactional_producer::*};
+use super::{test_client::*, topics::create, transactional_producer::*};
 use crate::gateway::{
     gateway_harness::Gateway,
     restore_from_backup::{restore, take_backup},
@@ -42,6 +44,32 @@ async fn interleaved_transactions_have_one_order_and_delay_no_reader() {
 
     assert_eq!(stored_values(&native, "a").await, ["plain", "second", "first"]);
     assert_eq!(stored_values(&native, "b").await, ["second", "first"]);
+}
+
+#[test]
+async fn uncommitted_end_offset_of_a_compacted_topic_waits_for_its_open_transaction() {
+    let (_cluster, gateway, _) = start().await;
+    let mut kafka = KafkaClient::connect(&gateway).await;
+    create(&mut kafka, "state", &[("cleanup.policy", "compact")]).await.unwrap();
+    let mut producer = Producer::start(&gateway, "tx").await;
+    producer.send("state", "x").await.unwrap();
+    producer.send("events", "x").await.unwrap();
+    let mut end_offset = async |topic, index, isolation_level| {
+        let latest = ListOffsetsPartition::default().with_partition_index(index).with_timestamp(-1);
+        let topic = ListOffsetsTopic::default().with_name(to_topic_name(topic)).with_partitions(vec![latest]);
+        let request =
+            ListOffsetsRequest::default().with_isolation_level(isolation_level).with_timeout_ms(100);
+        let found =
+            kafka.call(10, &request.with_topics(vec![topic])).await.topics.remove(0).partitions.remove(0);
+        error_code_to_result(found.error_code, found.offset)
+    };
+
+    assert_eq!(end_offset("state", 0, 0).await, Err(OffsetNotAvailable));
+    for (topic, index, isolation_level) in [("state", 0, 1), ("state", 1, 0), ("events", 0, 0)] {
+        assert_eq!(end_offset(topic, index, isolation_level).await, Ok(0));
+    }
+    producer.end(COMMIT).await.unwrap();
+    assert_eq!(end_offset("state", 0, 0).await, Ok(1));
 }
 
 #[test]
@@ -106,9 +134,13 @@ async fn delayed_batches_do_not_join_the_next_transaction() {
     let mut old = producer.reconnect(&gateway).await;
     producer.send("t", "committed").await.unwrap();
     producer.end(COMMIT).await.unwrap();
-    assert_eq!(old.produce("t", "committed").await, Err(OutOfOrderSequenceNumber));
+    producer.add_partition("other").await.unwrap();
+    let abandoned = old.produce_request("t", 1, "abandoned");
+    old.kafka.send(8, &abandoned).await;
+    assert_eq!(old.kafka.receive_offset().await, Err(InvalidTxnState));
 
     producer.add_partition("t").await.unwrap();
+    assert_eq!(old.produce("t", "committed").await, Err(OutOfOrderSequenceNumber));
     producer.end(ABORT).await.unwrap();
     producer.add_partition("t").await.unwrap();
     for sequence in [1, 2] {

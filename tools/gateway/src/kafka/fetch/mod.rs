@@ -21,7 +21,8 @@ use kafka_protocol::{
         fetch_response::{FetchableTopicResponse, PartitionData},
     },
 };
-use rand::seq::SliceRandom as _;
+use rand::{Rng, SeedableRng as _, seq::SliceRandom as _};
+use rand_chacha::ChaCha8Rng;
 use tokio::{
     sync::OnceCell,
     time::{Instant, sleep_until},
@@ -141,7 +142,8 @@ pub(super) async fn fetch(
 ) -> FetchResponse {
     let started = Instant::now();
     let session = &mut *connection.fetch_session.lock().await;
-    if let Err(error) = session.apply_request(&request) {
+    let random = &mut ChaCha8Rng::seed_from_u64(connection.random());
+    if let Err(error) = session.apply_request(&request, random) {
         return FetchResponse::default().with_error_code(error.code());
     }
 
@@ -168,7 +170,7 @@ pub(super) async fn fetch(
             Err(error) => read.fail(error.code),
         }
     }
-    open_tails(&connection.user, &mut reads).await;
+    open_tails(&connection.user, &mut reads, random).await;
     tokio::select! {
         biased;
         () = collect_records(&mut reads, &request, started, memory) => {}
@@ -184,11 +186,11 @@ pub(super) async fn fetch(
 
 /// Opens the tails of a request. If too many partitions have a backlog, they take turns in random order. Beyond the
 /// user's limit of watches, a partition without a backlog gets no tail, and each request polls it.
-async fn open_tails(user: &User, reads: &mut [PartitionRead<'_>]) {
+async fn open_tails(user: &User, reads: &mut [PartitionRead<'_>], random: &mut impl Rng) {
     let now = Instant::now();
     let (mut ordered, caught_up): (Vec<_>, Vec<_>) =
         reads.iter_mut().partition(|read| read.cursor().is_some_and(Cursor::has_backlog));
-    ordered.shuffle(&mut rand::rng());
+    ordered.shuffle(random);
     ordered.sort_by_key(|read| read.cursor().is_none_or(|it| !it.has_its_turn(now)));
     ordered.extend(caught_up);
 

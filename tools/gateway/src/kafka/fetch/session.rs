@@ -3,12 +3,13 @@
 //! In a session, a request names only the partitions that have changed, and a response only those with news. A session
 //! belongs to one connection. After a reconnect, the client is told that it is unknown, and starts another one.
 
-use std::{collections::HashMap, convert::Infallible, future::pending, time::Duration};
+use std::{collections::BTreeMap, convert::Infallible, future::pending, time::Duration};
 
 use kafka_protocol::{
     ResponseError,
     messages::{FetchRequest, TopicName},
 };
+use rand::{Rng, RngExt as _};
 use sequor_client::protocol::limits::TOPIC_NAME_BYTES_MAX;
 use tokio::{
     sync::Mutex,
@@ -27,7 +28,7 @@ const PARTITIONS_MAX: usize = 100_000;
 const UNUSED_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A partition as a request names it. Up to version 12 the id is nil, and from then on the name is empty.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct PartitionKey {
     pub(super) topic: TopicName,
     pub(super) topic_id: Uuid,
@@ -60,17 +61,21 @@ pub(in crate::kafka) struct FetchSession {
     next_epoch: i32,
     next_rank: u64,
     last_used_at: Option<Instant>,
-    pub(super) partitions: HashMap<PartitionKey, PartitionState>,
+    pub(super) partitions: BTreeMap<PartitionKey, PartitionState>,
     pub(super) last_positions: LastPositions,
 }
 
 impl FetchSession {
     /// Updates the wanted partitions. A partition that the request names moves to the end of the order. In a session,
     /// those are the partitions that have just had records, so that each gets its turn.
-    pub(super) fn apply_request(&mut self, request: &FetchRequest) -> Result<(), ResponseError> {
+    pub(super) fn apply_request(
+        &mut self,
+        request: &FetchRequest,
+        random: &mut impl Rng,
+    ) -> Result<(), ResponseError> {
         let epoch = request.session_epoch;
         if [INITIAL_EPOCH, SESSIONLESS_EPOCH].contains(&epoch) {
-            self.id = if epoch == INITIAL_EPOCH { rand::random_range(1..=i32::MAX) } else { 0 };
+            self.id = if epoch == INITIAL_EPOCH { random.random_range(1..=i32::MAX) } else { 0 };
             self.partitions.values_mut().for_each(|state| state.rank = None);
         } else if self.id == 0 || request.session_id != self.id || self.partitions.len() > PARTITIONS_MAX {
             return Err(ResponseError::FetchSessionIdNotFound);

@@ -9,12 +9,12 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     task::Poll,
-    time::Instant,
 };
 
 use bytes::Bytes;
 use kafka_protocol::ResponseError;
 use serde::{Deserialize, Serialize};
+use tokio::time::Instant;
 
 use super::member::{Caller, Contact, Join, Joined, MEMBERS_MAX, MemberSession, MemberSummary};
 use crate::kafka::wire::consumer_protocol::{PROTOCOL_TYPE, decode_assignment, decode_subscription};
@@ -36,12 +36,21 @@ struct Member {
     assignment: Bytes,
     /// The partitions in `assignment`, if the member is a consumer.
     owned: BTreeSet<String>,
+    /// Whether the member has not learned its id yet, because its first `JoinGroup` has had no response.
+    is_new: bool,
     /// Whether the member waits for the end of the current phase.
     #[serde(skip)]
     is_waiting: bool,
 }
 
 impl Member {
+    /// Returns whether the first `JoinGroup` of a dynamic member was interrupted. Its client joins with another id.
+    fn is_abandoned(&self) -> bool {
+        self.is_new
+            && self.session.instance_id.is_none()
+            && (!self.is_waiting || self.session.is_disconnected())
+    }
+
     fn protocol_metadata(&self, protocol: &str) -> Option<&Bytes> {
         self.protocols.iter().find(|(name, _)| name == protocol).map(|(_, metadata)| metadata)
     }
@@ -71,6 +80,11 @@ pub(super) struct ClassicGroup {
 impl ClassicGroup {
     pub(super) fn is_empty(&self) -> bool {
         self.members.is_empty()
+    }
+
+    /// Returns whether the members wait for the leader's assignment.
+    pub(super) fn is_syncing(&self) -> bool {
+        self.phase == Phase::Syncing
     }
 
     /// Returns Kafka's name of the group's state.
@@ -129,7 +143,8 @@ impl ClassicGroup {
             previous.as_ref().map(|it| (it.assignment.clone(), it.owned.clone())).unwrap_or_default();
         let session = join.session.clone();
         let protocols = join.protocols.clone();
-        let member = Member { session, protocols, assignment, owned, is_waiting: false };
+        let is_new = previous.as_ref().is_none_or(|previous| previous.is_new);
+        let member = Member { session, protocols, assignment, owned, is_new, is_waiting: false };
         let keeps_generation = previous.is_some_and(|previous| match self.phase {
             Phase::Stable if join.is_new_member => {
                 previous.topics_by_protocol() == member.topics_by_protocol() && !has_missed_partitions
@@ -187,9 +202,8 @@ impl ClassicGroup {
     }
 
     pub(super) fn heartbeat(&mut self, caller: Caller<'_>, contact: Contact) -> Result<()> {
-        let must_rejoin = self.phase == Phase::Joining;
-        self.member_in_generation(caller)?.session.last_contact = Contact { must_rejoin, ..contact };
-        if must_rejoin { Err(ResponseError::RebalanceInProgress) } else { Ok(()) }
+        self.member_in_generation(caller)?.session.last_contact = contact;
+        if self.phase == Phase::Joining { Err(ResponseError::RebalanceInProgress) } else { Ok(()) }
     }
 
     /// Removes a member. An administrator names a static member by its instance id alone.
@@ -233,7 +247,7 @@ impl ClassicGroup {
         let is_overdue = now.saturating_duration_since(*self.phase_started.get_or_insert(now)) > timeout;
         let is_overdue = is_overdue && self.phase != Phase::Stable;
         self.remove_members(now, |_, it| {
-            it.session.has_expired(now, it.is_waiting) || is_overdue && !it.is_waiting
+            it.session.has_expired(now, it.is_waiting) || it.is_abandoned() || is_overdue && !it.is_waiting
         });
     }
 
@@ -307,6 +321,7 @@ impl ClassicGroup {
         self.has_changed = true;
         for member in self.members.values_mut().filter(|member| member.is_waiting) {
             member.is_waiting = false;
+            member.is_new = false;
             member.session.last_contact.at = now;
         }
     }
@@ -334,9 +349,7 @@ mod tests {
 
     use super::*;
     use crate::kafka::{
-        connection::Liveness,
-        groups::member::{RECONNECT_TIMEOUT, test_members::*},
-        wire::consumer_protocol::encode_assignment,
+        connection::Liveness, groups::member::test_members::*, wire::consumer_protocol::encode_assignment,
     };
 
     const MOMENT: Duration = Duration::from_secs(1);
@@ -383,39 +396,31 @@ mod tests {
     }
 
     #[test]
-    fn a_dynamic_member_is_gone_soon_after_the_connection_of_its_latest_heartbeat() {
-        let (of_join, first) = Liveness::channel();
-        let (of_heartbeat, second) = Liveness::channel();
-        let mut group = single_member_group(&session(None, Some(first)));
-        group
-            .heartbeat(caller("a", 1), Contact { connection_liveness: Some(second), ..Contact::default() })
-            .unwrap();
-        drop(of_join);
-        group.expire_members(Instant::now() + RECONNECT_TIMEOUT);
-        assert_eq!(group.state_name(), "Stable");
-
-        let before = Instant::now();
-        drop(of_heartbeat);
-        group.expire_members(before + RECONNECT_TIMEOUT / 2);
-        assert_eq!(group.state_name(), "Stable");
-        group.expire_members(Instant::now() + RECONNECT_TIMEOUT);
-        assert_eq!(group.state_name(), "Empty");
+    fn a_disconnected_member_stays_for_its_session_timeout_also_at_a_new_coordinator() {
+        let disconnected = single_member_group(&session(None, Some(Liveness::channel().1)));
+        let loaded = postcard::from_bytes(&postcard::to_stdvec(&disconnected).unwrap()).unwrap();
+        for mut group in [disconnected, loaded] {
+            group.expire_members(Instant::now() + SESSION_TIMEOUT - MOMENT);
+            assert_eq!(group.state_name(), "Stable");
+            group.expire_members(Instant::now() + SESSION_TIMEOUT + MOMENT);
+            assert_eq!(group.state_name(), "Empty");
+        }
     }
 
     #[test]
-    fn a_member_may_join_again_on_a_new_connection() {
+    fn a_member_is_removed_if_a_disconnect_or_a_new_coordinator_interrupts_its_first_join() {
         let (open, connection) = Liveness::channel();
-        let first = session(None, Some(connection));
-        let mut group = single_member_group(&first);
-        assert!(group.join(&join_request("b", session(None, None))).is_pending());
-        assert_eq!(
-            group.heartbeat(caller("a", 1), first.last_contact),
-            Err(ResponseError::RebalanceInProgress)
-        );
+        let mut group = single_member_group(&session(None, None));
+        assert!(group.join(&join_request("b", session(None, Some(connection)))).is_pending());
+        group.expire_members(Instant::now());
+        assert_eq!(group.members().len(), 2);
+
+        let loaded = postcard::from_bytes(&postcard::to_stdvec(&group).unwrap()).unwrap();
         drop(open);
-        group.expire_members(Instant::now() + 3 * RECONNECT_TIMEOUT);
-        let rejoin = Join { is_new_member: false, ..join_request("a", session(None, None)) };
-        assert_eq!(joined_generation(group.join(&rejoin)), Poll::Ready(2));
+        for mut group in [group, loaded] {
+            group.expire_members(Instant::now());
+            assert_eq!(group.members().len(), 1);
+        }
     }
 
     #[test]
@@ -467,18 +472,6 @@ mod tests {
         assert_eq!(group.state_name(), "PreparingRebalance");
         group.expire_members(Instant::now() + REBALANCE_TIMEOUT + MOMENT);
         assert_eq!((group.state_name(), &*group.leader), ("CompletingRebalance", "b"));
-    }
-
-    #[test]
-    fn a_new_coordinator_waits_longer_for_a_static_member_than_for_a_dynamic_one() {
-        for (instance_id, state) in [(None, "Empty"), (Some("pod"), "Stable")] {
-            let stored = postcard::to_stdvec(&single_member_group(&session(instance_id, None))).unwrap();
-            let mut group: ClassicGroup = postcard::from_bytes(&stored).unwrap();
-            group.expire_members(Instant::now() + 5 * MOMENT);
-            assert_eq!(group.state_name(), "Stable");
-            group.expire_members(Instant::now() + 15 * MOMENT);
-            assert_eq!(group.state_name(), state);
-        }
     }
 
     #[test]

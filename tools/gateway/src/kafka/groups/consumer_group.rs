@@ -9,7 +9,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use bytes::Bytes;
@@ -22,6 +22,7 @@ use kafka_protocol::{
 };
 use sequor_client::protocol::partition::{split_name, topic_name};
 use serde::{Deserialize, Serialize};
+use tokio::time::Instant;
 use uuid::Uuid;
 
 use super::{
@@ -344,8 +345,6 @@ impl ConsumerGroup {
         {
             Ok(())
         } else {
-            let member = self.members.get_mut(caller.member_id).expect("the caller is a member");
-            member.session.last_contact.must_rejoin = true;
             Err(ResponseError::RebalanceInProgress)
         }
     }

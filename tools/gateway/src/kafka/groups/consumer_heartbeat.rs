@@ -27,7 +27,7 @@ use crate::kafka::{
 /// The interval between a member's heartbeats. A member learns of a partition at its next heartbeat. librdkafka
 /// also uses it as the timeout of a heartbeat, so a shorter one would disconnect members on a busy machine.
 const HEARTBEAT_INTERVAL_MS: i32 = 3000;
-/// How long a member may stay connected without a heartbeat. Kafka's default is the same.
+/// How long a member may stay without a heartbeat. Kafka's default is the same.
 const SESSION_TIMEOUT_MS: i32 = 45_000;
 /// The names of Kafka's assignors.
 const ASSIGNORS: [&str; 2] = ["uniform", "range"];
@@ -37,8 +37,11 @@ pub(in crate::kafka) async fn heartbeat(
     request: ConsumerGroupHeartbeatRequest,
     client_id: &str,
 ) -> ConsumerGroupHeartbeatResponse {
-    let member_id =
-        if request.member_id.is_empty() { new_member_id(client_id) } else { request.member_id.to_string() };
+    let member_id = if request.member_id.is_empty() {
+        new_member_id(connection, client_id)
+    } else {
+        request.member_id.to_string()
+    };
     let handled = apply_heartbeat(connection, &request, &member_id, client_id).await;
     let response = ConsumerGroupHeartbeatResponse::default()
         .with_error_code(handled.error_code())

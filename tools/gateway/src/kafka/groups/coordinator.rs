@@ -2,12 +2,15 @@
 //!
 //! Two gateways may both coordinate a group for a moment, while their lists of gateways differ. Only one of them can
 //! store a change or commit an offset. The other one drops its copy, and sends its clients to the other.
+//!
+//! A gateway also stores each group that it adopts. That fences the previous coordinator, which has missed the
+//! heartbeats since then, and would remove live members after a pause.
 
 use std::{
     collections::{BTreeMap, HashMap},
     sync::{Arc, Mutex, MutexGuard, PoisonError},
     task::Poll,
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use futures_util::future::join_all;
@@ -17,9 +20,10 @@ use sequor_client::{
     protocol::{Revision, encoding::encoded_size},
     stored::StoredValue as _,
 };
+use sequor_injected_bugs::inject_bug;
 use tokio::{
     sync::{self, Notify},
-    time::{sleep, timeout},
+    time::{Instant, sleep, timeout},
 };
 
 use super::{
@@ -50,7 +54,7 @@ const WAIT_INTERVAL: Duration = Duration::from_millis(100);
 pub(super) struct StoredGroup {
     pub(super) group: Group,
     pub(super) revision: Revision,
-    /// The partitions that have an owner key, with the ids of the members that own them.
+    /// The partitions that have an owner key, with the ids of the members that own them. Each new owner rewrites it.
     owners: BTreeMap<String, String>,
 }
 
@@ -82,15 +86,14 @@ impl StoredGroup {
         } else {
             Op::put(id.members_key(), self.group.encode())
         };
-        let gained = owners.keys().filter(|partition| !self.owners.contains_key(*partition));
-        let gained = gained.map(|partition| Op::put(id.partition_owner_key(partition), ""));
+        let mut new_owners = owners.clone();
+        new_owners.retain(|partition, member| self.owners.get(partition) != Some(member));
+        let gained = new_owners.keys().map(|partition| Op::put(id.partition_owner_key(partition), ""));
         let lost = self.owners.keys().filter(|partition| !owners.contains_key(*partition));
         let lost = lost.map(|partition| Op::delete(KeyRange::One(id.partition_owner_key(partition))));
         let writes = Transaction::new().when(group_unchanged_compare(id, self.revision)).then(members);
         let writes = gained.chain(lost).chain(emptied).fold(writes, Transaction::then);
 
-        let mut new_owners = owners.clone();
-        new_owners.retain(|partition, member| self.owners.get(partition) != Some(member));
         let started_at = Instant::now();
         for _ in 0..ATTEMPTS_MAX {
             let mut writes = writes.clone();
@@ -147,7 +150,7 @@ pub(in crate::kafka) struct Coordinator {
     /// A handle with the gateway's own permissions.
     kv: Kv,
     gateways: Arc<Gateways>,
-    group_slots: Mutex<HashMap<GroupId, Arc<Slot>>>,
+    group_slots: Mutex<BTreeMap<GroupId, Arc<Slot>>>,
     memory_limit: Arc<SharedLimit>,
 }
 
@@ -157,7 +160,7 @@ impl Coordinator {
         Self { kv, gateways, group_slots: Mutex::default(), memory_limit }
     }
 
-    fn group_slots(&self) -> MutexGuard<'_, HashMap<GroupId, Arc<Slot>>> {
+    fn group_slots(&self) -> MutexGuard<'_, BTreeMap<GroupId, Arc<Slot>>> {
         self.group_slots.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -198,10 +201,20 @@ impl Coordinator {
             return Err(ResponseError::NotCoordinator.into());
         }
 
+        let is_loaded = cached.is_none();
+        inject_bug!(AdoptionNotStored, let is_loaded = false);
         let mut stored = match cached {
             Some(stored) => stored,
             None => self.load_group(&slot, id).await?,
         };
+        // Members can still leave or send heartbeats if the cluster has no room for this write.
+        if is_loaded
+            && !stored.group.is_empty()
+            && let Err(error) = stored.store(&self.kv, &self.kv, id).await
+            && !matches!(error.code, ResponseError::PolicyViolation | ResponseError::KafkaStorageError)
+        {
+            return Err(error.into_coordinator_error());
+        }
         // A rejected change may have removed members, so their contacts are copied first.
         let contacts = if user.is_some() { stored.group.contacts_mut() } else { Vec::new() };
         let contacts = contacts.into_iter().map(|(id, contact)| (id.clone(), contact.clone())).collect();

@@ -1,7 +1,7 @@
 //! A group in either protocol. An empty group is classic. It is converted when a member with the protocol of KIP-848
 //! joins, and stays converted until it is empty again.
 
-use std::{collections::BTreeMap, mem::take, task::Poll, time::Instant};
+use std::{collections::BTreeMap, mem::take, task::Poll};
 
 use bytes::Bytes;
 use kafka_protocol::ResponseError;
@@ -10,6 +10,7 @@ use sequor_client::{
     stored::{DecodeErrorKind, StoredType, StoredValue},
 };
 use serde::{Deserialize, Serialize};
+use tokio::time::Instant;
 
 use super::{
     classic_group::ClassicGroup,

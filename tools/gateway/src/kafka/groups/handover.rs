@@ -3,13 +3,11 @@
 //! In Kafka, an open transaction blocks the readers of its topics, so the new owner waits when it restores its state.
 //! Here it would restore the state from before the transaction, and then continue at the offset after it.
 
-use std::{
-    collections::BTreeMap,
-    time::{Duration, Instant},
-};
+use std::{collections::BTreeMap, time::Duration};
 
 use sequor_client::{Compare, Kv};
-use tokio::time::sleep;
+use sequor_injected_bugs::inject_bug;
+use tokio::time::{Instant, sleep};
 
 use super::{group_id::GroupId, pending_offsets::fetch_pending_transactions};
 use crate::kafka::{
@@ -37,6 +35,7 @@ pub(super) async fn end_pending_transactions(
             offsets
                 .any(|(partition, it)| new_owners.get(partition).is_some_and(|owner| *owner != it.member_id))
         });
+        inject_bug!(HandoverIgnoresTransactions, pending.clear());
         if !pending.is_empty() && started_at.elapsed() < HANDOVER_TIMEOUT {
             sleep(POLL_INTERVAL).await;
             continue;

@@ -1,27 +1,17 @@
 //! What the members of both protocols have in common.
 
-use std::{
-    collections::BTreeSet,
-    time::{Duration, Instant},
-};
+use std::{collections::BTreeSet, time::Duration};
 
 use bytes::Bytes;
+use sequor_injected_bugs::inject_bug;
 use serde::{Deserialize, Serialize};
+use tokio::time::Instant;
 
 use super::consumer_group::Partitions;
 use crate::kafka::connection::Liveness;
 
 /// Maximum number of members of a group.
 pub(super) const MEMBERS_MAX: usize = 1000;
-
-/// Time that a dynamic member has to contact a new coordinator. `kafka-go` never does: it joins as a new member, which
-/// would wait for the old one's session timeout.
-const FAILOVER_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// Time that a dynamic member has to reconnect. It delays the takeover from a killed consumer.
-pub(super) const RECONNECT_TIMEOUT: Duration = Duration::from_secs(1);
-/// The same for a member that was told to join again. `kafka-go` opens new connections for that.
-const REJOIN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A member's identity, and what tells whether it is alive.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -42,13 +32,11 @@ pub(super) struct Contact {
     pub(super) at: Instant,
     /// `None` if the member has not contacted this coordinator yet.
     pub(super) connection_liveness: Option<Liveness>,
-    /// Whether the response has told the member to join again.
-    pub(super) must_rejoin: bool,
 }
 
 impl Default for Contact {
     fn default() -> Self {
-        Self { at: Instant::now(), connection_liveness: None, must_rejoin: false }
+        Self { at: Instant::now(), connection_liveness: None }
     }
 }
 
@@ -58,21 +46,12 @@ impl MemberSession {
         self.last_contact.connection_liveness.as_ref().is_some_and(Liveness::is_closed)
     }
 
-    /// Returns whether the member is gone. A dynamic member is gone soon after it is disconnected. A member that waits
-    /// for a response sends no heartbeats, so it does not time out.
+    /// Returns whether the member is gone. A closed connection does not shorten the session: clients reconnect only
+    /// for their next heartbeat. A member that waits for a response sends no heartbeats, so it does not time out.
     pub(super) fn has_expired(&self, now: Instant, is_waiting: bool) -> bool {
-        let timeout = match (&self.last_contact.connection_liveness, &self.instance_id) {
-            (None, None) => self.session_timeout.min(FAILOVER_TIMEOUT),
-            _ => self.session_timeout,
-        };
-        let has_timed_out = now.saturating_duration_since(self.last_contact.at) > timeout;
-        if let Some(closed_at) = self.last_contact.connection_liveness.as_ref().and_then(Liveness::closed_at)
-        {
-            let grace = if self.last_contact.must_rejoin { REJOIN_TIMEOUT } else { RECONNECT_TIMEOUT };
-            self.instance_id.is_none() && now >= closed_at + grace || has_timed_out
-        } else {
-            has_timed_out && !is_waiting
-        }
+        let idle_time = now.saturating_duration_since(self.last_contact.at);
+        inject_bug!(DisconnectEvictsMember if self.is_disconnected() && idle_time.as_secs() > 0, return true);
+        idle_time > self.session_timeout && (!is_waiting || self.is_disconnected())
     }
 }
 
@@ -152,7 +131,6 @@ pub(super) mod test_members {
             last_contact: Contact {
                 at: Instant::now(),
                 connection_liveness: connection.or_else(|| Some(OPEN.1.clone())),
-                must_rejoin: false,
             },
         }
     }

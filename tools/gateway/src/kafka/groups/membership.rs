@@ -1,9 +1,6 @@
 //! `FindCoordinator`, and the requests of the classic protocol: `JoinGroup`, `SyncGroup`, `Heartbeat` and `LeaveGroup`.
 
-use std::{
-    ops::RangeInclusive,
-    time::{Duration, Instant},
-};
+use std::{ops::RangeInclusive, time::Duration};
 
 use kafka_protocol::{
     ResponseError,
@@ -15,6 +12,7 @@ use kafka_protocol::{
     },
     protocol::StrBytes,
 };
+use tokio::time::Instant;
 
 use super::{
     authorize_group,
@@ -61,8 +59,9 @@ pub(super) fn new_member_session(
 }
 
 /// Returns the id of a member that joins for the first time.
-pub(super) fn new_member_id(client_id: &str) -> String {
-    format!("{}-{:032x}", &client_id[..client_id.floor_char_boundary(200)], rand::random::<u128>())
+pub(super) fn new_member_id(connection: &Connection, client_id: &str) -> String {
+    let prefix = &client_id[..client_id.floor_char_boundary(200)];
+    format!("{prefix}-{:016x}{:016x}", connection.random(), connection.random())
 }
 
 /// From version 4 on, a request has several keys (KIP-699).
@@ -109,7 +108,11 @@ pub(in crate::kafka) async fn join(
     let is_new_member = request.member_id.is_empty();
     let timeouts = (request.session_timeout_ms, request.rebalance_timeout_ms);
     let mut join = Join {
-        member_id: if is_new_member { new_member_id(client_id) } else { request.member_id.to_string() },
+        member_id: if is_new_member {
+            new_member_id(connection, client_id)
+        } else {
+            request.member_id.to_string()
+        },
         is_new_member,
         can_skip_assignment: version >= 9,
         subscribed_partitions: None,

@@ -22,6 +22,7 @@ pub(super) mod expiry;
 mod group;
 pub(super) mod group_id;
 mod handover;
+pub(super) mod linked_member;
 mod member;
 pub(super) mod membership;
 pub(super) mod offset_store;

@@ -1,7 +1,8 @@
 //! Reads and writes the committed offsets of Kafka's groups.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 
+use bytes::Bytes;
 use kafka_protocol::ResponseError;
 use sequor_client::{
     ConsumerGroupState, GroupLag, KeyRange, Kv, Offset, Op, RangeQuery, RecordFilter, Transaction,
@@ -36,13 +37,11 @@ impl CommittedOffset {
 
 /// Returns a group's offsets by partition, without their metadata. The rule `read state` allows this.
 pub(super) async fn read_offsets(kv: &Kv, id: &GroupId) -> Result<BTreeMap<String, CommittedOffset>> {
-    let lags = kv
-        .client()
-        .groups()
-        .lags_in_key_range(id.keys_of_all_partitions(kinds::GROUP_OFFSET))
-        .await?
-        .try_into_items()?
-        .into_iter();
+    read_offset_keys(kv, id.keys_of_all_partitions(kinds::GROUP_OFFSET)).await
+}
+
+async fn read_offset_keys(kv: &Kv, keys: KeyRange) -> Result<BTreeMap<String, CommittedOffset>> {
+    let lags = kv.client().groups().lags_in_key_range(keys).await?.try_into_items()?.into_iter();
     let committed = |lag: GroupLag| {
         Some((lag.group.filter.topic.clone()?, CommittedOffset { lag, metadata: String::new() }))
     };
@@ -54,8 +53,36 @@ pub(super) async fn read_offsets_with_metadata(
     kv: &Kv,
     id: &GroupId,
 ) -> Result<BTreeMap<String, CommittedOffset>> {
-    let texts = async { Ok(kv.all(RangeQuery::new(id.keys_of_all_partitions(STATE))).await?.page.items) };
-    let (mut offsets, texts) = tokio::try_join!(read_offsets(kv, id), texts)?;
+    let offset_keys = id.keys_of_all_partitions(kinds::GROUP_OFFSET);
+    read_keys_with_metadata(kv, id, offset_keys, id.keys_of_all_partitions(STATE)).await
+}
+
+/// Returns the offsets of these partitions with their metadata, and those of the partitions between them.
+pub(super) async fn read_named_offsets(
+    kv: &Kv,
+    id: &GroupId,
+    partitions: &BTreeSet<String>,
+) -> Result<BTreeMap<String, CommittedOffset>> {
+    let covering_range = |key_of: fn(&GroupId, &str) -> Bytes| {
+        let keys: BTreeSet<_> = partitions.iter().map(|partition| key_of(id, partition)).collect();
+        Some(KeyRange::between(keys.first()?.clone(), [&keys.last()?[..], &[0]].concat()))
+    };
+    match covering_range(GroupId::committed_offset_key).zip(covering_range(GroupId::offset_metadata_key)) {
+        Some((offset_keys, metadata_keys)) => {
+            read_keys_with_metadata(kv, id, offset_keys, metadata_keys).await
+        }
+        None => Ok(BTreeMap::new()),
+    }
+}
+
+async fn read_keys_with_metadata(
+    kv: &Kv,
+    id: &GroupId,
+    offset_keys: KeyRange,
+    metadata_keys: KeyRange,
+) -> Result<BTreeMap<String, CommittedOffset>> {
+    let texts = async { Ok(kv.all(RangeQuery::new(metadata_keys)).await?.page.items) };
+    let (mut offsets, texts) = tokio::try_join!(read_offset_keys(kv, offset_keys), texts)?;
     let texts: HashMap<_, _> = texts.into_iter().map(|item| (item.key.clone(), item)).collect();
     for (partition, committed) in &mut offsets {
         if let Some(item) = texts.get(&id.offset_metadata_key(partition)) {

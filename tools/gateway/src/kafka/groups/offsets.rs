@@ -1,9 +1,6 @@
 //! `OffsetCommit`, `OffsetFetch` and `OffsetDelete`.
 
-use std::{
-    collections::{BTreeMap, BTreeSet, btree_map::Entry},
-    time::Instant,
-};
+use std::collections::{BTreeMap, BTreeSet, btree_map::Entry};
 
 use kafka_protocol::{
     ResponseError,
@@ -22,6 +19,7 @@ use sequor_client::{
     Transaction,
     protocol::{AclRule, TopicAccess, TopicId},
 };
+use tokio::time::Instant;
 
 use super::{
     authorize_group, coordinator::group_unchanged_compare, expiry::fetch_refresh_op, group::Group,
@@ -47,6 +45,11 @@ pub(super) struct RequestedOffset<'a> {
     pub(super) index: i32,
     pub(super) offset: i64,
     pub(super) metadata: &'a str,
+}
+
+/// Returns the names of the requested partitions, without those that cannot exist.
+pub(super) fn requested_partitions(requested: &[RequestedOffset<'_>]) -> BTreeSet<String> {
+    requested.iter().filter_map(|it| partition_name(it.topic, it.index).ok()).collect()
 }
 
 /// Returns the error code of each partition of a commit, in order.
@@ -95,7 +98,7 @@ async fn commit_allowed_offsets(
     let instance_id = request.group_instance_id.as_deref();
     let caller = Caller { member_id, instance_id, generation: request.generation_id_or_member_epoch };
 
-    let before = offset_store::read_offsets_with_metadata(&user.kv, &id).await?;
+    let before = offset_store::read_named_offsets(&user.kv, &id, &requested_partitions(requested)).await?;
     let has_offset = |partition: &str| before.contains_key(partition);
     let validated =
         validate_partitions(connection, &id, &permissions, member_id, requested, has_offset).await;
@@ -253,10 +256,14 @@ async fn fetch_group(
             unstable.extend(pending.into_iter().flat_map(|it| it.offsets.0.into_keys()));
         }
         if is_monitor {
-            offset_store::read_offsets(kv, &id).await
-        } else {
-            offset_store::read_offsets_with_metadata(kv, &id).await
+            return offset_store::read_offsets(kv, &id).await;
         }
+        let Some(wanted) = &wanted else { return offset_store::read_offsets_with_metadata(kv, &id).await };
+        let mut partitions = BTreeSet::new();
+        for (topic, indexes) in wanted {
+            partitions.extend(indexes.iter().filter_map(|index| partition_name(topic, *index).ok()));
+        }
+        offset_store::read_named_offsets(kv, &id, &partitions).await
     };
 
     let committed = committed.await.map_err(KafkaError::into_coordinator_error);

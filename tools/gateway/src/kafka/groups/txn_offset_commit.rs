@@ -1,7 +1,5 @@
 //! `TxnOffsetCommit`: stores offsets that take effect when the producer's transaction commits.
 
-use std::time::Instant;
-
 use kafka_protocol::{
     ResponseError,
     messages::{
@@ -12,13 +10,16 @@ use kafka_protocol::{
 use sequor_client::{
     Op, StagedAction, Transaction, protocol::limits::STAGED_COMMIT_BYTES_MAX, stored::StoredValue as _,
 };
+use tokio::time::Instant;
 
 use super::{
     authorize_group,
     coordinator::group_unchanged_compare,
     group::Group,
+    linked_member::LinkedMember,
     member::Caller,
-    offsets::{RequestedOffset, partition_error_codes, validate_partitions},
+    offset_store::{CommittedOffset, read_named_offsets},
+    offsets::{RequestedOffset, partition_error_codes, requested_partitions, validate_partitions},
     pending_offsets::{PendingOffset, PendingOffsets},
 };
 use crate::kafka::{
@@ -90,14 +91,18 @@ async fn store_allowed_offsets(
     let member_id = request.member_id.as_str();
     let instance_id = request.group_instance_id.as_deref();
     let caller = Caller { member_id, instance_id, generation: request.generation_id };
-    let validated =
-        validate_partitions(connection, &group_id, &permissions, member_id, requested, |_| false).await;
+    let partitions = requested_partitions(requested);
+    let (validated, committed) = tokio::join!(
+        validate_partitions(connection, &group_id, &permissions, member_id, requested, |_| false),
+        read_named_offsets(kv, &group_id, &partitions)
+    );
+    let committed = committed?;
 
     for _ in 0..ATTEMPTS_MAX {
         let mut stored = StoredState::load_for_producer(connection, &id, producer).await?;
         let mut pending = PendingOffsets::default();
         if stored.state.pending_groups.contains_key(&group_id) {
-            pending = PendingOffsets::load(kv, &group_id, &id).await?.unwrap_or_default();
+            pending = PendingOffsets::load(kv, &group_id, &id).await?.unwrap_or_default().0;
         }
 
         let add_owned_offsets = |group: &mut Group| {
@@ -109,6 +114,7 @@ async fn store_allowed_offsets(
                     metadata: it.metadata.into(),
                     topic_id,
                     member_id: member_id.into(),
+                    previous_offset: committed.get(&partition).map(CommittedOffset::offset),
                 };
                 pending.0.insert(partition, offset);
                 Ok(())
@@ -123,6 +129,7 @@ async fn store_allowed_offsets(
             return Err(retry_code(header.version).into());
         }
 
+        stored.state.member = Some(LinkedMember::new(&group_id, member_id));
         stored.state.pending_groups.insert(group_id.clone(), pending.commit_bytes(&group_id, &id));
         if stored.state.pending_groups.values().sum::<usize>() > OFFSETS_BYTES_MAX {
             let text = format!(

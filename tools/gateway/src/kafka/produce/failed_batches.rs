@@ -15,10 +15,11 @@
 use std::{
     collections::HashMap,
     sync::{Mutex, MutexGuard, PoisonError},
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use kafka_protocol::ResponseError;
+use tokio::time::Instant;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::producer_id::may_have_expired;

@@ -184,7 +184,7 @@ pub(super) async fn submit_idempotent_batch<'a>(
         // No batch precedes the first one, so the producers of many partitions can be opened at the same time.
         None if (sequence.epoch, sequence.sequence) == (0, 0) => {
             let client = client.clone();
-            let task = tokio::spawn(async move {
+            let task = connection.user.client.config().spawn(async move {
                 (reload_producer_and_append(&client, &name, sequence, batch, Ok(()), staging).await, name)
             });
             return Ok(Box::pin(async move {

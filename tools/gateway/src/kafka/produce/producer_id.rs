@@ -10,10 +10,10 @@ const MINUTE_MS: i64 = 60_000;
 /// The difference between the clocks of two gateways that is tolerated.
 const CLOCK_SKEW_MINUTES: i64 = 5;
 
-/// Returns a new producer id.
-pub(in crate::kafka) fn new_producer_id(now_ms: i64) -> i64 {
+/// Returns a new producer id, given a random number.
+pub(in crate::kafka) fn new_producer_id(now_ms: i64, random: u64) -> i64 {
     let minute = 1 + (now_ms / MINUTE_MS).rem_euclid(MINUTES_PERIOD);
-    minute << RANDOM_BITS | rand::random_range(0..1_i64 << RANDOM_BITS)
+    minute << RANDOM_BITS | (random >> (u64::BITS - RANDOM_BITS)).cast_signed()
 }
 
 /// Returns whether a producer id is old enough for a gateway to have deleted one of its producers.
@@ -31,7 +31,7 @@ mod tests {
     #[test]
     fn a_producer_id_tells_whether_it_may_have_expired() {
         let assigned_ms = 1_800_000_000_000;
-        let id = new_producer_id(assigned_ms);
+        let id = new_producer_id(assigned_ms, u64::MAX);
         let after =
             [-5, 0, 9, 10, 2_000_000].map(|minutes| may_have_expired(id, assigned_ms + minutes * MINUTE_MS));
         assert_eq!((id >= 0, after), (true, [false, false, false, true, true]));

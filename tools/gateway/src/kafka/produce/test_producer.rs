@@ -27,7 +27,12 @@ pub(in crate::kafka) struct TestProducer<'a> {
 
 impl<'a> TestProducer<'a> {
     pub(in crate::kafka) fn new(client: &'a Client, now_ms: i64) -> Self {
-        Self { client, id: new_producer_id(now_ms), failed_batches: FailedBatches::default(), now_ms }
+        Self {
+            client,
+            id: new_producer_id(now_ms, rand::random()),
+            failed_batches: FailedBatches::default(),
+            now_ms,
+        }
     }
 
     pub(in crate::kafka) fn name(&self, partition: Option<&str>) -> String {

@@ -224,9 +224,14 @@ pub(in crate::kafka) async fn delete_records(
 ) -> DeleteRecordsResponse {
     let mut results = Vec::new();
     for topic in request.topics {
+        let allowed = check_deletion_allowed(connection, &topic.name).await;
         let mut partitions = Vec::new();
         for partition in &topic.partitions {
-            let first = trim_partition(connection, &topic.name, partition).await;
+            let trim = async {
+                allowed.clone()?;
+                trim_partition(connection, &topic.name, partition).await
+            };
+            let first = trim.await;
             partitions.push(
                 DeleteRecordsPartitionResult::default()
                     .with_partition_index(partition.partition_index)
@@ -237,6 +242,16 @@ pub(in crate::kafka) async fn delete_records(
         results.push(DeleteRecordsTopicResult::default().with_name(topic.name).with_partitions(partitions));
     }
     DeleteRecordsResponse::default().with_topics(results)
+}
+
+/// Returns `PolicyViolation` for a compacted topic, whose oldest records can be current state.
+async fn check_deletion_allowed(connection: &Connection, name: &str) -> Result<()> {
+    let topic = fetch_topic_info(&connection.user.client, name).await?;
+    if TopicConfig::load(&connection.server.users.gateway_user.kv, &topic).await?.allows_deletion() {
+        return Ok(());
+    }
+    let text = format!("no records of {name} were deleted: first set its cleanup.policy to `compact,delete`");
+    Err(KafkaError::new_logged(ResponseError::PolicyViolation, text))
 }
 
 /// Trims a partition without regard to its consumer groups, as Kafka does. Returns its first offset.

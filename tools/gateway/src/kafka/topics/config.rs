@@ -68,6 +68,18 @@ impl TopicConfig {
         })
     }
 
+    /// Returns whether the stored settings for this name have the policy `compact`. They may outlive their topic.
+    pub(in crate::kafka) async fn may_be_compacted(kv: &Kv, topic: &str) -> Result<bool> {
+        let item = kv.get(TOPIC_CONFIG.key(topic)).await?;
+        let stored = item.as_ref().map(StoredTopicConfig::decode).transpose()?;
+        Ok(stored.is_some_and(|stored| stored.config.policy != CleanupPolicy::Delete))
+    }
+
+    /// Returns whether `cleanup.policy` includes `delete`.
+    pub(super) fn allows_deletion(&self) -> bool {
+        self.policy != CleanupPolicy::Compact
+    }
+
     /// Stores the settings, unless they follow from the topic's retention.
     pub(super) async fn store(&self, kv: &Kv, topic: &TopicInfo) -> Result<()> {
         if *self == Self::from_retention(topic.retention) {

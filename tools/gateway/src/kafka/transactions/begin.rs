@@ -1,4 +1,4 @@
-//! `AddPartitionsToTxn` and `AddOffsetsToTxn`. A commit writes no markers, so these requests store nothing.
+//! `AddPartitionsToTxn` and `AddOffsetsToTxn`. Both let their connection end the transaction.
 
 use kafka_protocol::{
     ResponseError,
@@ -9,10 +9,14 @@ use kafka_protocol::{
     },
 };
 use sequor_client::protocol::{AclRule, TopicAccess};
+use sequor_injected_bugs::inject_bug;
+use tokio::time::Instant;
 
 use super::{
+    ATTEMPTS_MAX,
+    added_partitions::{AddedPartitions, hash_partition},
     connection_fencing::{FencedRequest, ReceiptKind},
-    coordinator_error_code,
+    contention_error, coordinator_error_code,
     state::{ProducerEpoch, StoredState},
     transactional_id::TransactionalId,
 };
@@ -21,32 +25,64 @@ use crate::kafka::{
     error::{ErrorFields as _, KafkaError, Result},
     groups::group_id::GroupId,
     user::Permissions,
+    wire::request::RequestHeader,
 };
 
-/// Checks the producer, and lets this connection end its transaction.
-async fn begin(connection: &Connection, id: &str, producer: ProducerEpoch) -> Result<Permissions> {
+/// Parses a transactional id, and checks that the user may use it.
+async fn authorize(connection: &Connection, id: &str) -> Result<(TransactionalId, Permissions)> {
     let id = TransactionalId::new(id)?;
     let permissions = connection.fetch_permissions().await?;
     permissions.require(&id.required_acl_rule())?;
-    let stored = StoredState::load_for_producer(connection, &id, producer).await?;
-    connection.fence.issue_receipt(&stored, FencedRequest::EndTxn, ReceiptKind::TransactionBegun);
-    Ok(permissions)
+    Ok((id, permissions))
+}
+
+/// Adds the partitions, unless a topic is not allowed. Returns the result of each topic's ACL check.
+async fn store_partitions(
+    connection: &Connection,
+    request: &AddPartitionsToTxnRequest,
+    received_at: Instant,
+) -> Result<Vec<Result<()>>> {
+    let (id, permissions) = authorize(connection, &request.v3_and_below_transactional_id).await?;
+    let mut allowed = Vec::new();
+    let mut hashes = Vec::new();
+    for topic in &request.v3_and_below_topics {
+        allowed.push(permissions.require(&AclRule::Topic(TopicAccess::Append, topic.name.as_str().into())));
+        hashes.extend(topic.partitions.iter().map(|index| hash_partition(&topic.name, *index)));
+    }
+    if allowed.iter().any(Result::is_err) {
+        hashes.clear();
+    }
+
+    let fence = &connection.fence;
+    let producer = ProducerEpoch::new(request.v3_and_below_producer_id, request.v3_and_below_producer_epoch);
+    for _ in 0..ATTEMPTS_MAX {
+        let (stored, mut added) = AddedPartitions::load_with_state(connection, &id, producer).await?;
+        let may_be_delayed = stored.state.transaction_number > 0
+            && fence.check_receipt(&stored, &[FencedRequest::EndTxn], received_at).is_none();
+        inject_bug!(AddPartitionsWithoutReceipt, let may_be_delayed = false);
+        if may_be_delayed {
+            return Err(ResponseError::ConcurrentTransactions.into());
+        }
+        if added.try_add(&connection.user.kv, &stored, &hashes).await? {
+            fence.issue_receipt(&stored, FencedRequest::EndTxn, ReceiptKind::TransactionBegun);
+            return Ok(allowed);
+        }
+    }
+    Err(contention_error())
 }
 
 pub(in crate::kafka) async fn add_partitions(
     connection: &Connection,
     request: AddPartitionsToTxnRequest,
-    version: i16,
+    header: &RequestHeader,
 ) -> AddPartitionsToTxnResponse {
-    let producer = ProducerEpoch::new(request.v3_and_below_producer_id, request.v3_and_below_producer_epoch);
-    let begun = begin(connection, &request.v3_and_below_transactional_id, producer).await;
-    let error_code = |topic: &str| match &begun {
-        Ok(permissions) => {
-            permissions.require(&AclRule::Topic(TopicAccess::Append, topic.into())).error_code()
+    let stored = store_partitions(connection, &request, header.received_at).await;
+    let codes: Vec<_> = match &stored {
+        Ok(allowed) => allowed.iter().map(Result::error_code).collect(),
+        Err(_) => {
+            vec![coordinator_error_code(&stored, header.version >= 2); request.v3_and_below_topics.len()]
         }
-        Err(_) => coordinator_error_code(&begun, version >= 2),
     };
-    let codes: Vec<_> = request.v3_and_below_topics.iter().map(|topic| error_code(&topic.name)).collect();
     let has_error = codes.iter().any(|code| *code != 0);
 
     let topics = request.v3_and_below_topics.into_iter().zip(codes).map(|(topic, code)| {
@@ -69,9 +105,13 @@ pub(in crate::kafka) async fn add_offsets(
     version: i16,
 ) -> AddOffsetsToTxnResponse {
     let producer = ProducerEpoch::new(request.producer_id, request.producer_epoch);
-    let added = begin(connection, &request.transactional_id, producer).await.and_then(|permissions| {
+    let added = async {
+        let (id, permissions) = authorize(connection, &request.transactional_id).await?;
+        let stored = StoredState::load_for_producer(connection, &id, producer).await?;
+        connection.fence.issue_receipt(&stored, FencedRequest::EndTxn, ReceiptKind::TransactionBegun);
         let rule = GroupId::new(&request.group_id)?.required_acl_rule();
         permissions.require(&rule).map_err(KafkaError::into_coordinator_error)
-    });
+    };
+    let added = added.await;
     AddOffsetsToTxnResponse::default().with_error_code(coordinator_error_code(&added, version >= 2))
 }

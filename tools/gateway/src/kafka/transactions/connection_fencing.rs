@@ -8,18 +8,23 @@
 //! |---|---|
 //! | `InitProducerId` | if it names the current epoch, or if it aborts no open transaction |
 //! | `EndTxn` | on a connection that has added to this transaction, or has ended the previous one |
+//! | `AddPartitionsToTxn` | like `EndTxn`, and in the first transaction of an epoch |
 //! | `TxnOffsetCommit` | on the connection of the previous one |
-//! | `Produce` | on a connection that was accepted since the last abort. Sequence numbers reject a committed batch |
+//! | `Produce` | on a connection that was accepted since the last abort |
 //!
 //! Any other request has no effect, and gets a retriable error. That response provides the receipt for the retry.
+//!
+//! After a commit, sequence numbers reject a delayed copy of a committed batch. If the client has committed without
+//! waiting for a batch, only `added_partitions.rs` keeps that batch out, as in Kafka.
 
 use std::{
     collections::{HashMap, VecDeque},
     sync::{Mutex, MutexGuard, PoisonError},
-    time::Instant,
 };
 
+use sequor_injected_bugs::inject_bug;
 use serde::{Deserialize, Serialize};
+use tokio::time::Instant;
 
 use super::state::{ProducerEpoch, StoredState};
 
@@ -94,8 +99,9 @@ pub(in crate::kafka) struct ConnectionFence {
 }
 
 impl ConnectionFence {
-    pub(in crate::kafka) fn new() -> Self {
-        Self { id: rand::random(), receipts: Mutex::default() }
+    /// `id` is a random number.
+    pub(in crate::kafka) fn new(id: ConnectionId) -> Self {
+        Self { id, receipts: Mutex::default() }
     }
 
     fn receipts(&self) -> MutexGuard<'_, HashMap<(ProducerEpoch, FencedRequest), Receipt>> {
@@ -127,7 +133,7 @@ impl ConnectionFence {
         let found = requests.iter().find_map(|request| {
             let receipt = *self.receipts().get(&(stored.state.producer, *request))?;
             let is_valid =
-                receipt.state_version == request.state_version(stored) && receipt.issued_at <= received_at;
+                receipt.state_version == request.state_version(stored) && receipt.issued_at < received_at;
             is_valid.then_some(receipt.kind)
         });
         if found.is_none() {
@@ -139,6 +145,7 @@ impl ConnectionFence {
     }
 
     pub(super) fn is_current_for_produce(&self, connections: &CurrentConnections) -> bool {
+        inject_bug!(BatchWithoutReceipt, return true);
         connections.produce.as_ref().is_none_or(|current| current.contains(&self.id))
     }
 
@@ -157,6 +164,7 @@ impl ConnectionFence {
     ) -> bool {
         let is_admitted = stored.state.connections.offset_commit.is_none_or(|current| current == self.id)
             || self.check_receipt(stored, &[FencedRequest::OffsetCommit], received_at).is_some();
+        inject_bug!(OffsetCommitWithoutReceipt, let is_admitted = true);
         if is_admitted {
             stored.state.connections.offset_commit = Some(self.id);
         }

@@ -6,7 +6,8 @@ use kafka_protocol::{
     ResponseError,
     messages::{EndTxnRequest, EndTxnResponse},
 };
-use sequor_client::{Rejection, Transaction};
+use sequor_client::Rejection;
+use sequor_injected_bugs::inject_bug;
 
 use super::{
     ATTEMPTS_MAX,
@@ -46,6 +47,7 @@ async fn try_end(connection: &Connection, request: &EndTxnRequest, header: &Requ
     let (mut stored, staged) =
         tokio::try_join!(StoredState::load_for_producer(connection, &id, producer), staged)?;
     let receipt = fence.check_receipt(&stored, &[FencedRequest::EndTxn], header.received_at);
+    inject_bug!(EndTxnWithoutReceipt, let receipt = receipt.or(Some(ReceiptKind::RetryRequested)));
     let receipt = receipt.ok_or(ResponseError::ConcurrentTransactions)?;
 
     let is_same_transaction = id.same_transaction_compare(staged.as_ref());
@@ -64,14 +66,15 @@ async fn try_end(connection: &Connection, request: &EndTxnRequest, header: &Requ
         if let Some(reason) = staged.as_ref().and_then(|it| it.failure) {
             return Err(Rejection::from(reason).into());
         }
-        let mut offsets = Vec::new();
-        for group in stored.state.pending_groups.keys() {
-            let Some(pending) = PendingOffsets::load(kv, group, &id).await? else { return Ok(false) };
-            offsets.extend(pending.fetch_commit_ops(kv, group).await?);
+        let groups: Vec<_> = stored.state.pending_groups.keys().cloned().collect();
+        let mut writes = stored.end_transaction(Outcome::Committed, staged.is_some());
+        for group in &groups {
+            let Some((pending, revision)) = PendingOffsets::load(kv, group, &id).await? else {
+                return Ok(false);
+            };
+            writes = pending.add_commit_ops(kv, group, revision, writes).await?;
         }
-        offsets
-            .into_iter()
-            .fold(stored.end_transaction(Outcome::Committed, staged.is_some()), Transaction::then)
+        writes
     } else {
         stored.state.connections = CurrentConnections::only(fence.id);
         stored.end_transaction(Outcome::Aborted, false)

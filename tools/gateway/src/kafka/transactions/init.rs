@@ -1,12 +1,12 @@
 //! `InitProducerId`: assigns a producer id, or starts the next epoch of a transactional id.
 
-use std::time::Instant;
-
 use kafka_protocol::{
     ResponseError,
     messages::{InitProducerIdRequest, InitProducerIdResponse, ProducerId},
 };
 use sequor_client::{Revision, protocol::check_transaction_timeout};
+use sequor_injected_bugs::inject_bug;
+use tokio::time::Instant;
 
 use super::{
     ATTEMPTS_MAX,
@@ -44,7 +44,10 @@ pub(in crate::kafka) async fn init_producer_id(
 }
 
 fn new_producer(connection: &Connection) -> ProducerEpoch {
-    ProducerEpoch { id: new_producer_id(connection.user.client.wall_clock_ms()), epoch: 0 }
+    ProducerEpoch {
+        id: new_producer_id(connection.user.client.wall_clock_ms(), connection.random()),
+        epoch: 0,
+    }
 }
 
 async fn start_epoch(
@@ -87,12 +90,13 @@ async fn start_epoch(
         });
         let mut abort = stored.end_transaction(Outcome::Fenced, false);
         // Flink only logs a failed commit, so a delayed request that aborts its transaction would lose records.
-        if supplied.is_none()
+        let may_be_delayed = supplied.is_none()
             && connection
                 .fence
                 .check_receipt(&stored, &[FencedRequest::InitProducerId], received_at)
-                .is_none()
-        {
+                .is_none();
+        inject_bug!(InitWithoutReceipt, let may_be_delayed = false);
+        if may_be_delayed {
             if staged.as_ref().is_some_and(|it| it.failure.is_none()) {
                 return Err(ResponseError::ConcurrentTransactions.into());
             }

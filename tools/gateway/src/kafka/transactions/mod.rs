@@ -3,10 +3,12 @@
 //! | request | module | log entry |
 //! |---|---|---|
 //! | `InitProducerId` | `init.rs` | aborts the open transaction, and starts an epoch |
-//! | `AddPartitionsToTxn`, `AddOffsetsToTxn` | `begin.rs` | none |
+//! | `AddPartitionsToTxn` | `begin.rs` | stores the partitions |
+//! | `AddOffsetsToTxn` | `begin.rs` | none |
 //! | `Produce` | `staging.rs` | stages the batch |
 //! | `TxnOffsetCommit` | `groups/txn_offset_commit.rs` | stores pending offsets |
 //! | `EndTxn` | `end.rs` | commits or aborts the records and the offsets |
+//! | `ListOffsets` | `barrier.rs` | none |
 //!
 //! One key holds the state of a transactional id (`state.rs`), and owns its staged transaction. A gateway reads it
 //! for each request, so any gateway can serve any request.
@@ -14,7 +16,9 @@
 //! Invariant: a request takes effect only at the revision of the key at which its epoch and its connection
 //! (`connection_fencing.rs`) were checked.
 
+pub(super) mod added_partitions;
 pub(super) mod admin;
+pub(super) mod barrier;
 pub(super) mod begin;
 pub(super) mod connection_fencing;
 pub(super) mod end;

@@ -1,13 +1,12 @@
 //! Admits the batches of a `Produce` request to the producer's open transaction.
 
-use std::time::Instant;
-
 use kafka_protocol::{ResponseError, messages::ProduceRequest};
 use sequor_client::{Kv, Rejection, Transaction, protocol::StageTarget};
-use xxhash_rust::xxh3::xxh3_64_with_seed;
+use tokio::time::Instant;
 
 use super::{
     ATTEMPTS_MAX,
+    added_partitions::{AddedPartitions, hash_partition},
     connection_fencing::FencedRequest,
     contention_error,
     state::{ProducerEpoch, StoredState},
@@ -27,7 +26,8 @@ impl StagingPermit {
     /// Checks the epoch and the connection of a request. Returns `None` if it has no transactional batch.
     ///
     /// # Errors
-    /// Returns `NotEnoughReplicas` if the client has to retry, and the errors of [`StoredState::load_for_producer`].
+    /// Returns `InvalidTxnState` if a partition was not added to the transaction, `NotEnoughReplicas` if the client has
+    /// to retry, and the errors of [`StoredState::load_for_producer`].
     pub(in crate::kafka) async fn acquire(
         connection: &Connection,
         request: &ProduceRequest,
@@ -43,7 +43,11 @@ impl StagingPermit {
 
         let fence = &connection.fence;
         for _ in 0..ATTEMPTS_MAX {
-            let mut stored = StoredState::load_for_producer(connection, &id, producer).await?;
+            let (mut stored, added) = AddedPartitions::load_with_state(connection, &id, producer).await?;
+            if !batches.iter().all(|batch| added.admits(*batch)) {
+                let text = "the open transaction has not added the partition of this batch";
+                return Err(KafkaError::new(ResponseError::InvalidTxnState, text));
+            }
             if fence.is_current_for_produce(&stored.state.connections) {
                 return Ok(Some(Self(stored)));
             }
@@ -105,7 +109,7 @@ fn transactional_batches(request: &ProduceRequest) -> Result<Option<(ProducerEpo
                 let text = "the transactional batches of a request must have one producer id and epoch";
                 return Err(KafkaError::new(ResponseError::InvalidProducerEpoch, text));
             }
-            let partition_hash = xxh3_64_with_seed(topic.name.as_bytes(), partition.index as u64);
+            let partition_hash = hash_partition(&topic.name, partition.index);
             batches.push(FencedRequest::Batch { partition_hash, sequence: batch.sequence });
         }
     }

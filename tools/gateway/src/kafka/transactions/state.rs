@@ -13,7 +13,7 @@ use super::{connection_fencing::CurrentConnections, transactional_id::Transactio
 use crate::kafka::{
     connection::Connection,
     error::{KafkaError, Result},
-    groups::group_id::GroupId,
+    groups::{group_id::GroupId, linked_member::LinkedMember},
     stored::TRANSACTION_STATE,
 };
 
@@ -57,6 +57,8 @@ pub(in crate::kafka) struct TransactionState {
     pub(in crate::kafka) connections: CurrentConnections,
     /// The groups for which the open transaction has pending offsets, with the bytes that their commit takes.
     pub(in crate::kafka) pending_groups: BTreeMap<GroupId, usize>,
+    /// The member that the epoch's last `TxnOffsetCommit` has named.
+    pub(in crate::kafka) member: Option<LinkedMember>,
 }
 
 impl StoredValue for TransactionState {
@@ -130,8 +132,8 @@ impl StoredState {
         Ok(stored)
     }
 
-    /// Records the end of the open transaction, and returns the writes that remove it and its pending offsets.
-    /// `commits_records` selects what happens to its staged records.
+    /// Records the end of the open transaction, and returns the writes that remove it, its partitions and its pending
+    /// offsets. `commits_records` selects what happens to its staged records.
     pub(super) fn end_transaction(&mut self, outcome: Outcome, commits_records: bool) -> Transaction {
         self.state.transaction_number += 1;
         self.state.last_outcome = Some(outcome);
@@ -139,7 +141,9 @@ impl StoredState {
         let action = if commits_records { StagedAction::Commit } else { StagedAction::Abort };
         take(&mut self.state.pending_groups)
             .into_keys()
-            .map(|group| Op::delete(KeyRange::One(group.pending_offsets_key(&self.id))))
+            .map(|group| group.pending_offsets_key(&self.id))
+            .chain([self.id.partitions_key()])
+            .map(|key| Op::delete(KeyRange::One(key)))
             .fold(Transaction::new().then(Op::Staged(self.id.owner(), action)), Transaction::then)
     }
 
@@ -172,7 +176,7 @@ impl StoredState {
         kv.transact(writes.then(Op::delete(KeyRange::One(self.id.state_key())))).await.map(drop)
     }
 
-    fn unchanged_compare(&self) -> Compare {
+    pub(super) fn unchanged_compare(&self) -> Compare {
         Compare::Modified(KeyRange::One(self.id.state_key()), CompareOp::Equal, self.revision)
     }
 }
@@ -190,6 +194,7 @@ impl TransactionState {
             last_outcome: Some(Outcome::Aborted),
             connections: CurrentConnections::only(5),
             pending_groups: [(GroupId::new("billing").unwrap(), 300)].into(),
+            member: Some(LinkedMember::new(&GroupId::new("billing").unwrap(), "a")),
         }
     }
 }

@@ -1,4 +1,4 @@
-//! A transactional id, and the key that belongs to it.
+//! A transactional id, and the keys that belong to it.
 
 use bytes::Bytes;
 use kafka_protocol::ResponseError;
@@ -9,7 +9,7 @@ use sequor_client::{
 use crate::kafka::{
     error::{KafkaError, Result},
     object_name,
-    stored::TRANSACTION_STATE,
+    stored::{ADDED_PARTITIONS, TRANSACTION_STATE},
 };
 
 /// Maximum length of an encoded id in bytes, so that it fits into a key together with a group.
@@ -61,6 +61,10 @@ impl TransactionalId {
 
     pub(super) fn state_key(&self) -> Bytes {
         TRANSACTION_STATE.key(&self.0)
+    }
+
+    pub(super) fn partitions_key(&self) -> Bytes {
+        ADDED_PARTITIONS.key(&self.0)
     }
 
     pub(in crate::kafka) fn owner(&self) -> TransactionOwner {

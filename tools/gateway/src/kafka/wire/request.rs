@@ -1,7 +1,5 @@
 //! The supported APIs with their versions, the decoding of requests, and the encoding of responses.
 
-use std::time::Instant;
-
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 use kafka_protocol::{
     ResponseError,
@@ -9,6 +7,7 @@ use kafka_protocol::{
     protocol::{Decodable as _, Encodable, HeaderVersion},
 };
 use thiserror::Error;
+use tokio::time::Instant;
 
 use super::layout::{
     Field::{self, Blob, Fixed, List, Nullable, Since, Struct, Text, Until},
