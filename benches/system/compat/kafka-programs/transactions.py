@@ -9,19 +9,22 @@ always within a transaction. Each input must have exactly one result. relay.log 
 """
 import collections, logging, shutil, struct, time
 
-from harness import TIMEOUT_S, Failure, Processes, expect, free_addresses, wait_for
+from harness import TIMEOUT_S, Failure, Processes, expect, free_addresses, poll, wait_for
 from harness.kafka.install import JARS, install_jars, install_kafka, version
 from harness.kafka.programs import TOOLS, rest, small_java, start_connect_worker
 from harness.kafka.relayed import GATEWAYS, Sequor
 from harness.kafka.transaction_relay import Relay
 from harness.kafka.wire import string
-from pipeline import USER, Pipeline, Program, input_of
+from harness.processes import repeating
+from pipeline import PARTITIONS, USER, Pipeline, Program, input_of
 from scenarios import HERE, parse_options, run_scenarios
 
 # `pipeline` has installed this package.
-from confluent_kafka import KafkaError, KafkaException, Producer
+from confluent_kafka import KafkaError, KafkaException, Producer, TopicPartition
 
 DESCRIBE_GROUPS = 15
+# INVALID_PRODUCER_EPOCH and PRODUCER_FENCED.
+FENCED_CODES = 47, 90
 
 
 class Streams(Pipeline):
@@ -33,14 +36,20 @@ class Streams(Pipeline):
     workers = ["first", "second"]
     # Less than Streams' transaction timeout of 10 s, which would abort the transaction in any case.
     LATE_COMMIT_S = 7
+    main_class = "StreamsTotals"
+
+    def __init__(self, *arguments):
+        super().__init__(*arguments)
+        # A takeover must fit into `LATE_COMMIT_S`.
+        self.processes.append("client.properties", ["session.timeout.ms=4000", "heartbeat.interval.ms=500"])
+        self.processes.run(["javac", "-proc:none", "-cp", f"{JARS}/*", "-d", ".", f"{HERE}/{self.main_class}.java"])
 
     def start(self):
-        self.processes.run(["javac", "-proc:none", "-cp", f"{JARS}/*", "-d", ".", f"{HERE}/StreamsTotals.java"])
         for worker in self.workers:
             self.start_worker(worker)
 
     def start_worker(self, worker):
-        self.processes.start(worker, small_java("-cp", f".:{JARS}/*", "-Djava.io.tmpdir=.", "StreamsTotals",
+        self.processes.start(worker, small_java("-cp", f".:{JARS}/*", "-Djava.io.tmpdir=.", self.main_class,
                                                 "client.properties", worker))
 
     def has_joined(self, worker):
@@ -68,6 +77,54 @@ class Streams(Pipeline):
             number = input_of(result)
             totals[number % 10] += number
             expect("a number and its running total", result, f"{number} {totals[number % 10]}")
+
+
+class StreamsRebalance(Streams):
+    """a second instance joins while the first has an open transaction, and no transaction times out"""
+
+    def run(self):
+        with repeating(self.send_next, 0.02):
+            for worker in self.workers:
+                self.start_worker(worker)
+                wait_for(f"a commit of {worker}", lambda: self.has_joined(worker))
+        expect("fenced requests", [kind for kind, code in self.relay.responses if code in FENCED_CODES], [])
+        return f"{self.relay.responses['commit', 0]} commits"
+
+
+class StreamsPunctuator(Streams):
+    """a punctuator stalls in a transaction without offsets, and commits after another instance has got its task"""
+
+    main_class = "StreamsPunctuator"
+    # The stalled instance leaves after 10 s. The other one has the remaining time to restore the task.
+    STALL_S = 35
+
+    def run(self):
+        directory = self.processes.directory
+        orders = [PARTITIONS * number for number in range(11)]
+        for order in orders[:-1]:
+            self.send(order)
+        self.producer.flush(TIMEOUT_S)
+        self.start_worker("first")
+        with self.output_consumer({"group.id": "totals"}) as monitor:
+            position = lambda: monitor.committed([TopicPartition("input", 0)], TIMEOUT_S)[0].offset
+            wait_for("the stored orders", lambda: position() == len(orders) - 1, 0.2)
+
+        # After a restart, the task has consumed nothing, so its transactions have no offsets.
+        self.processes.kill("first")
+        self.processes.append("stall", [])
+        self.processes.append("due", [])
+        self.start_worker("first")
+        wait_for("the stall", (directory / "stalled").exists)
+        self.start_worker("second")
+        poll(self.stored_output, self.STALL_S, 1)
+        has_committed = self.faults.has_committed()
+        (directory / "stalled").unlink()
+        wait_for("the late commit", has_committed)
+
+        self.send(orders[-1])
+        wait_for("the last order", lambda: str(orders[-1]) in self.stored_output(), 1)
+        expect("the results", sorted(map(int, self.stored_output())), orders)
+        return f"{len(orders)} results"
 
 
 class Connect(Pipeline):
@@ -257,7 +314,8 @@ class Tool(Program):
         expect("the output", self.stored_output(), ["test-committed"])
 
 
-SCENARIOS = {"tool": Tool, "streams": Streams, "connect": Connect, "flink": Flink, "flink-pooling": FlinkPooling}
+SCENARIOS = {"tool": Tool, "streams": Streams, "streams-rebalance": StreamsRebalance,
+             "streams-punctuator": StreamsPunctuator, "connect": Connect, "flink": Flink, "flink-pooling": FlinkPooling}
 
 
 def run(program, directory, programs):
