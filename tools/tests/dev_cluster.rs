@@ -432,8 +432,8 @@ fn too_small_disk_fails_immediately_and_creates_nothing() {
 
 /// Appends 2 MB in a private network namespace whose loopback interface has the MTU of Ethernet, and prints the status.
 const APPEND_AT_ETHERNET_MTU: &str = r#"ip link set lo mtu 1500 up || exit 77
-"$SEQUOR" dev --brokers 1 --detach || exit
-trap '"$SEQUOR" dev --stop' EXIT
+"$SEQUOR" dev --brokers 1 --detach >&2 || exit
+trap '"$SEQUOR" dev --stop >&2' EXIT
 seq -f %0999.0f 2000 | "$SEQUOR" append > /dev/null && "$SEQUOR" status -o json"#;
 
 #[test]

@@ -224,7 +224,8 @@ fn written_bytes_per_block(entry_count: u64, entry_bytes: usize) -> Vec<u64> {
 #[cfg_attr(any(not(target_os = "linux"), sequor_portable), ignore = "only Linux allocates without writing")]
 fn large_blocks_are_written_once() {
     let written: u64 = written_bytes_per_block(40, 128_000).iter().sum();
-    assert!((40 * 128_000..44 * 128_000).contains(&written), "{written} bytes");
+    // The blocks on both sides of a segment roll count for one chunk, so each of the four rolls can zero-fill one.
+    assert!((40 * 128_000..40 * 128_000 + 4 * (256 << 10)).contains(&written), "{written} bytes");
 }
 
 #[test]
