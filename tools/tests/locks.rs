@@ -388,11 +388,14 @@ fn keepalive_renews_through_an_outage_until_the_lease_is_revoked() {
             serde_json::from_str(&run_ok(cluster, &["lease", "ttl", &lease, "-o", "json"])).unwrap();
         json["remaining_ms"].as_u64().unwrap()
     };
-    let before = left(&cluster);
+    let mut previous = left(&cluster);
     let mut keepalive = cluster.command(&["--request-timeout", "5s", "lease", "keepalive", &lease]);
     let mut keepalive = keepalive.stderr(Stdio::piped()).spawn().unwrap();
     let mut child_output = String::new();
-    wait_for("the lease to be renewed", || (left(&cluster) > before).then_some(()));
+    wait_for("the lease to be renewed", || {
+        let current = left(&cluster);
+        (current > std::mem::replace(&mut previous, current)).then_some(())
+    });
 
     // The command renews every third of the TTL, and gets no response within its timeout.
     cluster.kill_all();

@@ -111,9 +111,7 @@ fn checker_finds_every_injected_bug() {
         (Bug::AdoptionNotStored, Processors, "EVICTED"),
     ] {
         bug.activate_on_this_thread();
-        let violation = |seed| Some((seed, run(workload, seed).err().filter(|it| it.starts_with(expected))?));
-        let found = (0..60).find_map(violation);
-        let (seed, violation) = found.unwrap_or_else(|| panic!("no seed found the injected bug {bug:?}"));
-        println!("{bug:?} in seed {seed}: {violation}");
+        let is_found = |seed| run(workload, seed).is_err_and(|violation| violation.starts_with(expected));
+        assert!((0..60).any(is_found), "no seed found the injected bug {bug:?}");
     }
 }
