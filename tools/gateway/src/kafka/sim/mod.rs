@@ -97,21 +97,22 @@ fn checker_finds_every_injected_bug() {
     use Workload::{Processors, Writers};
     use sequor_injected_bugs::Bug;
 
-    for (bug, workload, expected) in [
-        (Bug::InitWithoutReceipt, Writers, "FENCED"),
-        (Bug::AddPartitionsWithoutReceipt, Writers, "LATE BATCH"),
-        (Bug::EndTxnWithoutReceipt, Writers, "UNEXPECTED ERROR"),
-        (Bug::OffsetCommitWithoutReceipt, Writers, "WRONG OFFSET"),
-        (Bug::BatchWithoutReceipt, Writers, "NOT ATOMIC"),
-        (Bug::BatchWithoutPartition, Writers, "LATE BATCH"),
-        (Bug::PendingOffsetRewinds, Writers, "WRONG OFFSET"),
-        (Bug::BarrierIgnoresTransactions, Writers, "INCOMPLETE RESTORE"),
-        (Bug::HandoverIgnoresTransactions, Processors, "WRONG RESULT"),
-        (Bug::DisconnectEvictsMember, Processors, "EVICTED"),
-        (Bug::AdoptionNotStored, Processors, "EVICTED"),
+    // The search starts at the seed that last found the bug.
+    for (bug, workload, first_seed, expected) in [
+        (Bug::InitWithoutReceipt, Writers, 0, "FENCED"),
+        (Bug::AddPartitionsWithoutReceipt, Writers, 1, "LATE BATCH"),
+        (Bug::EndTxnWithoutReceipt, Writers, 0, "UNEXPECTED ERROR"),
+        (Bug::OffsetCommitWithoutReceipt, Writers, 3, "WRONG OFFSET"),
+        (Bug::BatchWithoutReceipt, Writers, 8, "NOT ATOMIC"),
+        (Bug::BatchWithoutPartition, Writers, 0, "LATE BATCH"),
+        (Bug::PendingOffsetRewinds, Writers, 0, "WRONG OFFSET"),
+        (Bug::BarrierIgnoresTransactions, Writers, 0, "INCOMPLETE RESTORE"),
+        (Bug::HandoverIgnoresTransactions, Processors, 0, "WRONG RESULT"),
+        (Bug::DisconnectEvictsMember, Processors, 0, "EVICTED"),
+        (Bug::AdoptionNotStored, Processors, 0, "EVICTED"),
     ] {
         bug.activate_on_this_thread();
         let is_found = |seed| run(workload, seed).is_err_and(|violation| violation.starts_with(expected));
-        assert!((0..60).any(is_found), "no seed found the injected bug {bug:?}");
+        assert!((first_seed..60).any(is_found), "no seed found the injected bug {bug:?}");
     }
 }
