@@ -45,7 +45,8 @@ async fn transfer() {
     let mut roots = rustls::RootCertStore::empty();
     roots.add(cert.der().clone()).unwrap();
     let mut client = ClientConfig::with_root_certificates(Arc::new(roots)).unwrap();
-    let (mut cubic, mut transport) = (CubicConfig::default(), TransportConfig::default());
+    let mut cubic = CubicConfig::default();
+    let mut transport = TransportConfig::default();
     cubic.initial_window(2 * BYTES as u64);
     transport.congestion_controller_factory(Arc::new(cubic)).initial_mtu(1452);
     client.transport_config(Arc::new(transport));
@@ -66,7 +67,8 @@ async fn transfer() {
     assert_eq!(received.await.unwrap(), BYTES);
 
     let UdpStats { datagrams, bytes, ios, .. } = connection.stats().udp_tx;
-    let (packets, size) = (datagrams as f64 / ios as f64, bytes as f64 / ios as f64 / 1000.0);
+    let packets = datagrams as f64 / ios as f64;
+    let size = bytes as f64 / ios as f64 / 1000.0;
     println!("the socket takes {segments} packets; a send has {packets:.1} packets and {size:.1} kB");
     assert_eq!(segments, 64, "changed: the socket has another limit");
     assert!((8.5..=10.0).contains(&packets), "changed: a send has another number of packets");
