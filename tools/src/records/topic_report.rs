@@ -72,8 +72,6 @@ pub(super) async fn list_topics(client: &Client, prefix: &str, format: OutputFor
 struct DescriptionJson<'a> {
     #[serde(flatten)]
     topic: TopicJson<'a>,
-    /// `None` for several partitions, each of which has its own id.
-    id: Option<u64>,
     erasure: &'static str,
     erasure_within_ms: Option<u64>,
     erasure_delayed_by: Option<&'a str>,
@@ -140,7 +138,6 @@ pub(super) async fn describe_topic(
         OutputFormat::Json => {
             let json = DescriptionJson {
                 topic: topic.to_json(),
-                id,
                 erasure: word,
                 erasure_within_ms: if let TopicErasure::Within(ms) = erasure { Some(ms) } else { None },
                 erasure_delayed_by: delaying.as_ref().map(|kept| kept.name.as_str()),
