@@ -21,10 +21,11 @@ mod log;
 mod server;
 mod web_ui;
 
-use std::{net::SocketAddr, path::PathBuf, sync::Arc, time::Duration};
+use std::{net::SocketAddr, num::NonZeroU32, path::PathBuf, sync::Arc, time::Duration};
 
 use axum::http::Uri;
 use clap::ValueHint;
+use prometheus_client::registry::Registry;
 use sequor_cli_common::{
     connection,
     exit_codes::{CliError, CliExitCode, ErrorContext as _, wrap_action_error},
@@ -36,7 +37,7 @@ use sequor_cli_common::{
 };
 use sequor_client::{
     CallError, Client, Config,
-    protocol::{ListMembersRequest, ReadConsistency, Rejection, Timeline},
+    protocol::{ListMembersRequest, ReadConsistency, Rejection, Timeline, partition::PARTITIONS_MAX},
 };
 use server::{
     Protocol,
@@ -112,6 +113,12 @@ pub struct GatewayArgs {
     #[arg(long, env = env_unless_empty("SEQUOR_KAFKA_ADVERTISE"), value_name = "HOST:PORT", requires = "kafka_listen")]
     kafka_advertise: Option<AdvertisedAddress>,
 
+    /// Number of partitions of a topic that a Kafka client creates without naming one, like Kafka's `num.partitions`.
+    /// Above 1, the automatic creation of a topic needs the ACL rule `manage topic:NAME`.
+    #[arg(long, value_name = "N", default_value = "1", requires = "kafka_listen")]
+    #[arg(value_parser = parse_partition_count)]
+    kafka_num_partitions: NonZeroU32,
+
     /// Certificate of this gateway, as a PEM file. New connections use a renewed one without a restart.
     #[arg(long, value_name = "FILE", requires = "tls_key", value_hint = ValueHint::FilePath)]
     tls_cert: Option<PathBuf>,
@@ -156,6 +163,11 @@ fn parse_advertise_url(text: &str) -> Result<String, &'static str> {
     };
     let parsed = text.parse().is_ok_and(is_valid).then(|| text.trim_end_matches('/').to_owned());
     parsed.ok_or("expected http://HOST:PORT or https://HOST:PORT")
+}
+
+fn parse_partition_count(text: &str) -> Result<NonZeroU32, String> {
+    let count = text.parse().ok().filter(|count: &NonZeroU32| count.get() <= PARTITIONS_MAX);
+    count.ok_or_else(|| format!("expected a number from 1 to {PARTITIONS_MAX}"))
 }
 
 /// Returns the host and port at which other machines can reach a listen address.
@@ -248,6 +260,7 @@ async fn serve(args: GatewayArgs, global: &GlobalArgs) -> Result<(), CliError> {
 
     let mut listeners = Vec::new();
     let mut kafka = None;
+    let mut metrics = Registry::default();
     let response_budget = BodyMemory::for_gateway();
     if let Some((listener, address)) = kafka_listener {
         let default = || advertised_host(address).parse().expect("it has a host and a port");
@@ -256,11 +269,13 @@ async fn serve(args: GatewayArgs, global: &GlobalArgs) -> Result<(), CliError> {
             &config,
             auth.clone(),
             advertised.clone(),
+            args.kafka_num_partitions,
             timeline,
             args.max_watches,
             response_budget.clone(),
         )
         .await?;
+        kafka::register_metrics(&mut metrics);
         listeners.push((listener, Arc::clone(kafka.insert(server)) as Arc<dyn Protocol>));
         buffered_stdout::print_notice("sequor gateway", &format!("Kafka clients connect to {advertised}"));
     }
@@ -271,7 +286,14 @@ async fn serve(args: GatewayArgs, global: &GlobalArgs) -> Result<(), CliError> {
     }
     let has_users = auth.is_required();
     let dispatcher: Arc<dyn Protocol> = Arc::new(Dispatcher {
-        gateway: GatewayState::new(auth, tls.clone(), client.clone(), args.max_watches, response_budget),
+        gateway: GatewayState::new(
+            auth,
+            tls.clone(),
+            client.clone(),
+            args.max_watches,
+            response_budget,
+            metrics,
+        ),
         etcd: EtcdApi::start(client.clone(), timeline, url.clone(), args.etcd).await,
         log: LogApi::new(timeline, args.long_poll),
         ui: WebUi::new(args.dev, tls.is_some()),

@@ -97,7 +97,7 @@ impl Cli {
             Command::Certs(_) | Command::Restore(_) | Command::Completions(_) | Command::Man(_) => None,
             // A log line would corrupt the full-screen display.
             Command::Top(_) => None,
-            Command::Serve(_) => Some(LevelFilter::INFO),
+            Command::Serve(_) | Command::Gateway(_) => Some(LevelFilter::INFO),
             _ => Some(LevelFilter::WARN),
         }
     }

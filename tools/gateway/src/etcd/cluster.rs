@@ -15,6 +15,7 @@ use axum::{
     http::{StatusCode, Uri, header},
     response::{IntoResponse as _, Response},
 };
+use prometheus_client::encoding::prometheus_text;
 use sequor_cli_common::cluster_status::timeout_plus_round_trips;
 use sequor_client::{
     CallError, Client,
@@ -36,7 +37,7 @@ use super::{
         MemberListResponse, StatusResponse,
     },
 };
-use crate::server::{certificate_expiry, registry::Registry, tls::ReloadingAcceptor};
+use crate::server::{certificate_expiry, registry::Registry, state::GatewayState};
 
 /// The TTL is how long a dead gateway stays in the member list.
 const REGISTRY: Registry =
@@ -214,11 +215,7 @@ pub(super) fn is_monitoring_endpoint(path: &str) -> bool {
     matches!(path, "/health" | "/livez" | "/readyz" | "/metrics")
 }
 
-pub(super) async fn serve_http_endpoint(
-    ctx: CallContext,
-    uri: &Uri,
-    tls: Option<&ReloadingAcceptor>,
-) -> Response {
+pub(super) async fn serve_http_endpoint(ctx: CallContext, uri: &Uri, gateway: &GatewayState) -> Response {
     let member = &ctx.member;
     let query = uri.query().unwrap_or_default();
     let code = |reason: Option<_>| reason.map_or(StatusCode::OK, |_| StatusCode::SERVICE_UNAVAILABLE);
@@ -239,8 +236,9 @@ pub(super) async fn serve_http_endpoint(
         }
         "/livez" => "ok\n".into_response(),
         _ => {
-            let text =
-                render_metrics(member) + &tls.map(certificate_expiry::render_metrics).unwrap_or_default();
+            let mut text = render_metrics(member);
+            text.extend(gateway.tls.as_ref().map(certificate_expiry::render_metrics));
+            prometheus_text::encode(&mut text, &gateway.metrics).expect("writing to a String cannot fail");
             ([(header::CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")], text).into_response()
         }
     }

@@ -184,7 +184,7 @@ impl EtcdCall {
         };
 
         let Endpoint::Method(encoding, name) = self.0 else {
-            return Box::pin(cluster::serve_http_endpoint(own, request.uri(), gateway.tls.as_ref())).await;
+            return Box::pin(cluster::serve_http_endpoint(own, request.uri(), gateway)).await;
         };
 
         let anonymous_meter = || gateway.anonymous_body_budget.meter();

@@ -14,7 +14,7 @@ use kafka_protocol::{
 use sequor_client::protocol::partition;
 
 use super::{
-    KafkaServer,
+    authorized_operations,
     connection::Connection,
     error::ErrorFields as _,
     gateways::{AdvertisedAddress, responsible_gateway},
@@ -24,13 +24,23 @@ use super::{
 /// The endpoint type of brokers, as opposed to controllers (KIP-919).
 const BROKER_ENDPOINTS: i8 = 1;
 
-pub(super) fn describe_cluster(
-    server: &KafkaServer,
+pub(super) async fn describe_cluster(
+    connection: &Connection,
     request: &DescribeClusterRequest,
 ) -> DescribeClusterResponse {
-    let response = DescribeClusterResponse::default();
+    let server = &connection.server;
+    let mut response = DescribeClusterResponse::default();
     if request.endpoint_type != BROKER_ENDPOINTS {
         return response.with_error_code(ResponseError::MismatchedEndpointType.code());
+    }
+
+    if request.include_cluster_authorized_operations {
+        let permissions = match connection.fetch_permissions().await {
+            Ok(permissions) => permissions,
+            Err(error) => return response.with_error_code(error.code.code()),
+        };
+        response.cluster_authorized_operations =
+            authorized_operations::on_cluster(&permissions, &connection.user);
     }
 
     let describe = |address: &AdvertisedAddress| {

@@ -7,7 +7,12 @@
 //! Kafka handles the requests of a connection one after another, and so does the writer. Only batches are submitted
 //! ahead, because the brokers enforce their order.
 
-use std::{net::IpAddr, pin::pin, sync::Arc, time::Duration};
+use std::{
+    net::IpAddr,
+    pin::pin,
+    sync::{Arc, OnceLock},
+    time::Duration,
+};
 
 use bytes::{BufMut as _, Bytes};
 use futures_util::future::BoxFuture;
@@ -16,12 +21,19 @@ use tokio::{
     sync::{Mutex, OwnedSemaphorePermit, Semaphore, SemaphorePermit, mpsc, watch},
     time::timeout,
 };
+use tracing::{Instrument as _, Span, field};
 
 use super::{
-    KafkaServer, dispatch,
+    KafkaServer,
+    client_software::ClientSoftware,
+    dispatch,
     error::KafkaError,
     fetch::session::FetchSession,
-    produce::{self, anonymous::AnonymousPipeline, failed_batches::FailedBatches, idempotent::ProducerCache},
+    groups::issued_member_ids::IssuedMemberIds,
+    metrics::{METRICS, OpenConnection},
+    produce::{
+        self, anonymous::AnonymousPipeline, failed_batches::FailedBatches, producer_state::ProducerCache,
+    },
     sasl,
     transactions::connection_fencing::ConnectionFence,
     user::{Permissions, User},
@@ -77,10 +89,12 @@ pub(super) struct Connection {
     pub(super) server: Arc<KafkaServer>,
     pub(super) user: Arc<User>,
     pub(super) client_ip: IpAddr,
+    pub(super) software: OnceLock<ClientSoftware>,
     pub(super) liveness: Liveness,
     pub(super) producers: ProducerCache,
     pub(super) failed_batches: FailedBatches,
     pub(super) fence: ConnectionFence,
+    pub(super) issued_member_ids: IssuedMemberIds,
     pub(super) fetch_session: Mutex<FetchSession>,
     pub(super) anonymous_pipeline: AnonymousPipeline,
     /// One permit for each request that may be in flight.
@@ -103,18 +117,21 @@ pub(super) async fn serve_connection(
     client_ip: IpAddr,
     peer: ConnectionAuth,
 ) {
+    let _counted = OpenConnection::count();
     let mut socket = BufReader::new(socket);
     let serve = async {
+        let software = OnceLock::new();
         let user = match peer.certificate_user.clone() {
             Some(user) => Some(sasl::admit(&server, &peer, user).await?),
             None if server.auth.is_required() => {
-                timeout(AUTH_TIMEOUT, sasl::authenticate(&server, &peer, &mut socket))
+                timeout(AUTH_TIMEOUT, sasl::authenticate(&server, &peer, &software, &mut socket))
                     .await
                     .unwrap_or(Ok(None))?
             }
             None => Some(Arc::clone(&server.users.gateway_user)),
         };
         let Some(user) = user else { return Ok(()) };
+        Span::current().record("user", user.name.as_deref());
 
         let (open, liveness) = Liveness::channel();
         let request_permits = Semaphore::new(IN_FLIGHT_MAX as usize);
@@ -123,10 +140,12 @@ pub(super) async fn serve_connection(
             server: Arc::clone(&server),
             user,
             client_ip,
+            software,
             liveness,
             producers: ProducerCache::default(),
             failed_batches: FailedBatches::default(),
             fence,
+            issued_member_ids: IssuedMemberIds::default(),
             fetch_session: Mutex::default(),
             anonymous_pipeline: AnonymousPipeline::default(),
             request_permits,
@@ -142,11 +161,14 @@ pub(super) async fn serve_connection(
         };
         tokio::try_join!(read, connection.write_responses(writer, queued))?.0
     };
+    // The span names the client in each log line, at any level.
+    let span = tracing::error_span!("kafka", client = %client_ip, user = field::Empty);
     let served = tokio::select! {
-        served = serve => served,
+        served = serve.instrument(span) => served,
         () = server.auth.wait_for_revocation(&peer) => Err(ProtocolError::TokenRevoked),
     };
     if let Err(error) = served {
+        METRICS.connection_errors.inc();
         let error = sequor_client::format_error_chain(&error);
         tracing::warn!("closed the connection of a Kafka client at {client_ip}: {error}");
     }

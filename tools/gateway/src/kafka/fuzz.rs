@@ -47,7 +47,8 @@ fn split_batches(mut batches: Bytes) -> impl Iterator<Item = Bytes> {
 }
 
 fn to_native_batch(batch: Bytes) -> Option<Batch> {
-    let sealed = record_batch::decode(batch, "t".into(), 0).ok()?.into_bytes();
+    let sealed =
+        record_batch::decode(batch, "t".into(), record_batch::BatchRules::default(), 0).ok()?.into_bytes();
     Some(Batch::parse(sealed).and_then(|batch| batch.decompressed()).expect("the brokers accept the batch"))
 }
 

@@ -43,8 +43,10 @@ const READ_UNCOMMITTED: i8 = 0;
 const CONCURRENCY: usize = 16;
 /// The first version whose clients retry `OFFSET_NOT_AVAILABLE` (KIP-207). Streams and Connect use a later one.
 const BARRIER_VERSION_MIN: i16 = 5;
-/// Maximum time that a request waits for open transactions. Some clients give up after 10 s.
+/// Maximum time that a request without a timeout waits for open transactions. Some clients give up after 10 s.
 const BARRIER_TIMEOUT: Duration = Duration::from_secs(5);
+/// Maximum time that any request waits for them. By default, Java's clients disconnect after 30 s.
+const BARRIER_TIMEOUT_MAX: Duration = Duration::from_secs(25);
 
 pub(super) async fn list_offsets(
     connection: &Connection,
@@ -105,12 +107,17 @@ async fn wait_for_barrier(
 
     // From version 10 on, the request has the client's timeout (KIP-1075).
     let client_timeout_ms = u64::try_from(request.timeout_ms).ok().filter(|ms| version >= 10 && *ms > 0);
-    let wait =
-        client_timeout_ms.map_or(BARRIER_TIMEOUT, |ms| BARRIER_TIMEOUT.min(Duration::from_millis(ms / 2)));
+    let wait = client_timeout_ms
+        .map_or(BARRIER_TIMEOUT, |ms| BARRIER_TIMEOUT_MAX.min(Duration::from_millis(ms / 2)));
     let Ok(permissions) = connection.fetch_permissions().await else { return partitions };
     // The brokers reject the lookup of the others.
     partitions.retain(|partition| permissions.can_describe(partition));
-    wait_for_open_transactions(kv, &partitions, wait).await.unwrap_or(partitions)
+    let blocked = tokio::select! {
+        biased;
+        blocked = wait_for_open_transactions(kv, &partitions, wait) => blocked.ok(),
+        () = connection.liveness.closed() => None,
+    };
+    blocked.unwrap_or(partitions)
 }
 
 /// Returns the partitions whose end offset is requested, unless the topic is known not to be compacted.
@@ -173,24 +180,33 @@ async fn find_timestamp(
     }
 }
 
-/// Finds the first record with the highest timestamp, by a binary search over the timestamps.
+/// Finds the first record with the highest timestamp. The search starts at the timestamp of the last record, which is
+/// usually the highest. It then alternates between the next higher timestamp and a binary search.
 async fn find_max_timestamp(
     client: &Client,
     name: &str,
     mut offsets: Range<Offset>,
 ) -> Result<Option<(Offset, i64)>> {
+    if offsets.is_empty() {
+        return Ok(None);
+    }
+    let last = find_timestamp(client, name, i64::MIN, Offset(offsets.end.0 - 1)..offsets.end).await?;
     let mut highest = None;
     // A record without a timestamp has -1. Kafka returns it if no record has a higher one.
-    let mut untested = NONE..i64::MAX;
-    while !untested.is_empty() {
-        let middle = untested.start.midpoint(untested.end - 1);
-        match find_timestamp(client, name, middle, offsets.clone()).await? {
+    let mut untested = last.map_or(NONE, |(_, timestamp)| timestamp.clamp(NONE, i64::MAX - 1))..i64::MAX;
+    for step in 0.. {
+        if untested.is_empty() {
+            break;
+        }
+        let bisects = step > 1 && step % 2 == 0;
+        let probe = if bisects { untested.start.midpoint(untested.end - 1) } else { untested.start };
+        match find_timestamp(client, name, probe, offsets.clone()).await? {
             Some((offset, timestamp)) => {
                 highest = Some((offset, timestamp));
                 untested.start = timestamp.saturating_add(1);
                 offsets.start = offset;
             }
-            None => untested.end = middle,
+            None => untested.end = probe,
         }
     }
     Ok(highest)

@@ -2,8 +2,8 @@
 //!
 //! | module | contents |
 //! |---|---|
-//! | `connection.rs`, `sasl.rs` | framing, pipelining and authentication |
-//! | `dispatch.rs` | routes a request to its handler |
+//! | `connection.rs`, `sasl.rs`, `client_software.rs` | framing, pipelining and the handshake |
+//! | `dispatch.rs`, `concurrency.rs` | routes a request to its handler, and runs its parts |
 //! | `wire/` | the supported APIs, and record batches |
 //! | `produce/`, `fetch/`, `list_offsets.rs` | appending and reading |
 //! | `topics/`, `cluster.rs` | metadata and administration |
@@ -12,13 +12,17 @@
 //! | `gateways.rs` | the gateways as Kafka's brokers |
 //! | `stored.rs`, `object_name.rs` | the kinds of keys, their names and their values |
 //! | `sweeper.rs` | expiry of producers, transactions and groups |
-//! | `user.rs` | principals and their permissions |
+//! | `user.rs`, `authorized_operations.rs` | principals and their permissions |
+//! | `metrics.rs`, `response_errors.rs` | metrics |
 //! | `sim/` | the deterministic simulation of gateways and clients |
 //!
 //! Each partition is a sequor topic, whose name identifies it throughout this module (`topics::partition_name`). All
 //! state is in the cluster, so any gateway can crash.
 
+mod authorized_operations;
+mod client_software;
 mod cluster;
+mod concurrency;
 mod connection;
 mod dispatch;
 mod error;
@@ -28,8 +32,10 @@ mod fuzz;
 mod gateways;
 mod groups;
 mod list_offsets;
+mod metrics;
 mod object_name;
 mod produce;
+mod response_errors;
 mod sasl;
 #[cfg(test)]
 mod sim;
@@ -40,13 +46,15 @@ mod transactions;
 mod user;
 mod wire;
 
-use std::{sync::Arc, time::Duration};
+use std::{num::NonZeroU32, sync::Arc, time::Duration};
 
 use futures_util::future::BoxFuture;
 pub(crate) use gateways::AdvertisedAddress;
 use gateways::Gateways;
 use groups::coordinator::Coordinator;
+pub(crate) use metrics::register_metrics;
 use sequor_client::{Client, Config, ConnectError};
+use topics::batch_rules::BatchRulesByTopic;
 use user::Users;
 
 use crate::server::{Connection, Protocol, auth::Authenticator, request_body::BodyMemory};
@@ -61,6 +69,9 @@ pub(crate) struct KafkaServer {
     users: Users,
     gateways: Arc<Gateways>,
     coordinator: Coordinator,
+    batch_rules: BatchRulesByTopic,
+    /// The number of partitions of a new topic whose client names none, like Kafka's `num.partitions`.
+    default_partition_count: NonZeroU32,
     /// Identifies the cluster's timeline. It is part of the cluster id and of each topic id.
     timeline_hash: u64,
 }
@@ -71,6 +82,7 @@ impl KafkaServer {
         config: &Config,
         auth: Authenticator,
         address: AdvertisedAddress,
+        default_partition_count: NonZeroU32,
         timeline_hash: u64,
         watches_max: u16,
         response_budget: BodyMemory,
@@ -80,16 +92,28 @@ impl KafkaServer {
         let gateways = Arc::new(Gateways::register(&client, address).await);
         let coordinator = Coordinator::new(client.kv(), Arc::clone(&gateways));
         let users = Users::new(client.clone(), watches_max, response_budget);
-        let server = Arc::new(Self { auth, users, gateways, coordinator, timeline_hash });
+        let batch_rules = BatchRulesByTopic::default();
+        let rules_loaded = batch_rules.first_attempt();
+        let server = Arc::new(Self {
+            auth,
+            users,
+            gateways,
+            coordinator,
+            batch_rules,
+            default_partition_count,
+            timeline_hash,
+        });
         let shared = Arc::clone(&server);
         config.spawn(async move {
             tokio::join!(
                 shared.gateways.track_live_gateways(&client),
                 shared.coordinator.run(),
+                shared.batch_rules.follow(&shared.users.gateway_user.kv),
                 stored::run_stored_value_checks(&client),
                 sweeper::run_sweeps(&client)
             )
         });
+        rules_loaded.await;
         Ok(server)
     }
 

@@ -3,7 +3,7 @@
 //! After version 1 of `SaslHandshake`, the credentials are in a `SaslAuthenticate` request (KIP-152). After version 0,
 //! they are a frame without a header, and the response is an empty frame or the end of the connection (KIP-43).
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use kafka_protocol::{
     ResponseError,
@@ -13,7 +13,9 @@ use tokio::io::{AsyncRead, AsyncWrite};
 
 use super::{
     KafkaServer,
+    client_software::ClientSoftware,
     connection::{read_frame, read_frame_length, try_send_response},
+    dispatch::respond,
     user::User,
     wire::request::{self, ProtocolError, Request, api_versions},
 };
@@ -27,6 +29,7 @@ const MECHANISM: &str = "PLAIN";
 pub(super) async fn authenticate(
     server: &KafkaServer,
     peer: &ConnectionAuth,
+    software: &OnceLock<ClientSoftware>,
     socket: &mut (impl AsyncRead + AsyncWrite + Unpin),
 ) -> Result<Option<Arc<User>>, ProtocolError> {
     let mut expects_raw_credentials = false;
@@ -40,17 +43,20 @@ pub(super) async fn authenticate(
 
         let (header, request) = request::decode(frame)?;
         let response = match request {
-            None => header.encode_response(&api_versions(Some(ResponseError::UnsupportedVersion))),
-            Some(Request::ApiVersions(_)) => header.encode_response(&api_versions(None)),
+            None => respond(&header, &api_versions(Some(ResponseError::UnsupportedVersion))),
+            Some(Request::ApiVersions(it)) => {
+                software.get_or_init(|| ClientSoftware::from_request(&it));
+                respond(&header, &api_versions(None))
+            }
             Some(Request::SaslHandshake(handshake)) => {
                 let response = SaslHandshakeResponse::default().with_mechanisms(vec![MECHANISM.into()]);
                 if handshake.mechanism.as_str() != MECHANISM {
                     let response = response.with_error_code(ResponseError::UnsupportedSaslMechanism.code());
-                    try_send_response(socket, &header.encode_response(&response)?).await;
+                    try_send_response(socket, &respond(&header, &response)?).await;
                     return Err(ProtocolError::Unauthenticated);
                 }
                 expects_raw_credentials = header.version == 0;
-                header.encode_response(&response)
+                respond(&header, &response)
             }
             Some(Request::SaslAuthenticate(credentials)) => {
                 let user = log_in(server, peer, &credentials.auth_bytes).await;
@@ -62,7 +68,7 @@ pub(super) async fn authenticate(
                     // Clients do not retry a failed authentication, so a temporary failure gets no response.
                     Err(_) => return user.map(Some),
                 };
-                try_send_response(socket, &header.encode_response(&response)?).await;
+                try_send_response(socket, &respond(&header, &response)?).await;
                 return user.map(Some);
             }
             Some(_) => Err(ProtocolError::Unauthenticated),

@@ -5,6 +5,7 @@ use std::{
     sync::{Arc, Mutex, PoisonError},
 };
 
+use prometheus_client::registry::Registry;
 use sequor_client::{Client, Kv};
 
 use super::{
@@ -25,6 +26,8 @@ pub(crate) struct GatewayState {
     /// The memory for the requests of clients that have not authenticated yet.
     pub(crate) anonymous_body_budget: BodyMemory,
     pub(crate) tls: Option<ReloadingAcceptor>,
+    /// The metrics that the protocols have registered.
+    pub(crate) metrics: Registry,
     users: PerPrincipal<Arc<User>>,
 }
 
@@ -35,11 +38,12 @@ impl GatewayState {
         client: Client,
         watches_max: u16,
         response_budget: BodyMemory,
+        metrics: Registry,
     ) -> Self {
         let users = PerPrincipal::new(client.config().clone());
         let gateway_user = User::new(None, client, watches_max, BodyMemory::for_gateway(), response_budget);
         let anonymous_body_budget = gateway_user.request_body_budget.for_user();
-        Self { auth, gateway_user, anonymous_body_budget, tls, users }
+        Self { auth, gateway_user, anonymous_body_budget, tls, metrics, users }
     }
 
     /// Returns the user that a request runs as. A principal's first request connects to the brokers.

@@ -6,7 +6,10 @@ use axum::http::Request;
 use http_body_util::BodyExt as _;
 use kafka_protocol::{
     ResponseError::*,
-    messages::{MetadataRequest, SaslAuthenticateRequest, SaslHandshakeRequest},
+    messages::{
+        DescribeClusterRequest, DescribeGroupsRequest, GroupId, MetadataRequest, SaslAuthenticateRequest,
+        SaslHandshakeRequest,
+    },
 };
 use rustix::process::Signal;
 use sequor_broker::{setup::CertificateValidity, testing::Cluster};
@@ -90,6 +93,46 @@ async fn removing_a_token_closes_only_its_connections_and_sighup_none() {
     assert_eq!(log_in(&gateway, "shop", "0123456789abcdef0123").await.err(), Some(SaslAuthenticationFailed));
     assert!(log_in(&gateway, "shop", "the-rotated-token").await.is_ok());
     assert_eq!(kept.call(4, &MetadataRequest::default()).await.brokers.len(), 1);
+}
+
+#[test]
+async fn authorized_operations_follow_the_rules_of_the_user() {
+    let cluster = Cluster::start(1).await.unwrap();
+    let (gateway, _, admin) = start_with_tokens(&cluster, TOKENS, &KAFKA_LISTEN).await;
+    let granted = rules("append topic:orders, append producer:kafka/shop/*, group kafka/billing");
+    admin.acls().grant("shop", &granted).await.unwrap();
+    admin.topics().create("orders", TopicRetention::Inherited).await.unwrap();
+    let kafka = &mut log_in(&gateway, "shop", "0123456789abcdef0123").await.unwrap();
+    let [read, write, delete, describe, describe_configs, idempotent_write] =
+        [3, 4, 6, 8, 10, 12].map(|bit| 1 << bit);
+
+    let request = DescribeClusterRequest::default().with_include_cluster_authorized_operations(true);
+    let operations = kafka.call(0, &request).await.cluster_authorized_operations;
+    assert_eq!(operations, describe | describe_configs | idempotent_write);
+    let request = MetadataRequest::default().with_topics(None).with_include_topic_authorized_operations(true);
+    let operations = kafka.call(12, &request).await.topics[0].topic_authorized_operations;
+    assert_eq!(operations, describe | describe_configs | write);
+    let request = DescribeGroupsRequest::default().with_groups(vec![GroupId("billing".into())]);
+    let described = kafka.call(5, &request.with_include_authorized_operations(true)).await;
+    assert_eq!(described.groups[0].authorized_operations, describe | read | delete);
+}
+
+#[test]
+async fn a_producer_cannot_create_several_partitions_but_can_use_them() {
+    let cluster = Cluster::start(1).await.unwrap();
+    let args = [KAFKA_LISTEN, ["--kafka-num-partitions", "3"]].concat();
+    let (mut gateway, _, admin) = start_with_tokens(&cluster, TOKENS, &args).await;
+    admin.acls().grant("shop", &rules("append topic:orders")).await.unwrap();
+    let kafka = &mut log_in(&gateway, "shop", "0123456789abcdef0123").await.unwrap();
+    assert_eq!(partition_count(kafka, "orders", true).await, Err(TopicAuthorizationFailed));
+
+    gateway.wait_for_log("run `sequor topic create orders --partitions 3`");
+    admin
+        .topics()
+        .create_partitioned("orders", TopicRetention::Inherited, 3.try_into().unwrap())
+        .await
+        .unwrap();
+    assert_eq!(kafka.produce("orders#2", ANONYMOUS, &["x"]).await, Ok(0));
 }
 
 #[test]

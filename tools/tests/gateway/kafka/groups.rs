@@ -9,10 +9,13 @@ use kafka_protocol::{
     messages::{
         ConsumerGroupHeartbeatRequest, ConsumerProtocolAssignment, DeleteGroupsRequest,
         DescribeGroupsRequest, FindCoordinatorRequest, GroupId, HeartbeatRequest, JoinGroupRequest,
-        LeaveGroupRequest, ListGroupsRequest, OffsetDeleteRequest, SyncGroupRequest,
+        LeaveGroupRequest, ListGroupsRequest, OffsetCommitRequest, OffsetDeleteRequest, OffsetFetchRequest,
+        SyncGroupRequest,
         consumer_protocol_assignment::TopicPartition,
         join_group_request::JoinGroupRequestProtocol,
+        offset_commit_request::{OffsetCommitRequestPartition, OffsetCommitRequestTopic},
         offset_delete_request::{OffsetDeleteRequestPartition, OffsetDeleteRequestTopic},
+        offset_fetch_request::OffsetFetchRequestTopic,
         sync_group_request::SyncGroupRequestAssignment,
     },
     protocol::Encodable as _,
@@ -46,7 +49,7 @@ impl Member {
             .with_group_id(group_id(group))
             .with_protocol_type(to_str_bytes("consumer"));
         let request = request.with_protocols(vec![protocol]).with_session_timeout_ms(600_000);
-        let joined = kafka.call(5, &request.with_rebalance_timeout_ms(600_000)).await;
+        let joined = kafka.call(3, &request.with_rebalance_timeout_ms(600_000)).await;
         error_code_to_result(joined.error_code, ())?;
         assert_eq!((joined.members.len(), &joined.leader), (1, &joined.member_id));
 
@@ -86,6 +89,29 @@ impl Member {
 async fn find_coordinator(kafka: &mut KafkaClient, group: &str) -> Option<String> {
     let found = kafka.call(3, &FindCoordinatorRequest::default().with_key(to_str_bytes(group))).await;
     Some(format!("{}:{}", found.host, found.port))
+}
+
+#[test]
+async fn a_new_member_gets_its_id_before_it_joins_and_can_use_it_for_one_membership() {
+    let (_cluster, gateway, _) = start().await;
+    let kafka = &mut KafkaClient::connect(&gateway).await;
+    let request = JoinGroupRequest::default()
+        .with_group_id(group_id("billing"))
+        .with_protocol_type("consumer".into())
+        .with_protocols(vec![JoinGroupRequestProtocol::default().with_name("range".into())])
+        .with_session_timeout_ms(600_000)
+        .with_rebalance_timeout_ms(600_000);
+    let _discarded = kafka.call(5, &request).await;
+    let issued = kafka.call(5, &request).await;
+    assert_eq!(issued.error_code, MemberIdRequired.code());
+
+    let request = request.with_member_id(issued.member_id);
+    let joined = kafka.call(5, &request).await;
+    assert_eq!((joined.error_code, joined.members.len()), (0, 1));
+    Member { id: joined.member_id.to_string(), generation: joined.generation_id }
+        .leave(kafka, "billing")
+        .await;
+    assert_eq!(kafka.call(5, &request).await.error_code, UnknownMemberId.code());
 }
 
 #[test]
@@ -323,4 +349,39 @@ async fn a_pattern_subscribes_to_the_topics_whose_whole_name_it_matches() {
     assert_eq!(assigned("orders").await, Ok(Some(1)));
     assert_eq!(assigned(r"(?i)ORDERS(-\w+)?").await, Ok(Some(2)));
     assert_eq!(assigned("orders(").await, Err(InvalidRegularExpression));
+}
+
+#[test]
+async fn distant_offsets_of_a_large_group_are_read_and_each_group_is_listed() {
+    let (_cluster, gateway, native) = start().await;
+    native
+        .topics()
+        .create_partitioned("orders", TopicRetention::Inherited, 300.try_into().unwrap())
+        .await
+        .unwrap();
+    let kafka = &mut KafkaClient::connect(&gateway).await;
+    let partitions = (0..300).map(|index| {
+        let partition = OffsetCommitRequestPartition::default().with_partition_index(index);
+        partition
+            .with_committed_offset(index.into())
+            .with_committed_metadata(Some(format!("m{index}").into()))
+    });
+    let topic = OffsetCommitRequestTopic::default().with_name(to_topic_name("orders"));
+    let commit = OffsetCommitRequest::default().with_group_id(group_id("large"));
+    kafka.call(8, &commit.with_topics(vec![topic.with_partitions(partitions.collect())])).await;
+    for group in ["a", "large-2", "larger"] {
+        kafka.commit(group, ("", -1), 0).await.unwrap();
+    }
+
+    let topic = OffsetFetchRequestTopic::default().with_name(to_topic_name("orders"));
+    let fetch = OffsetFetchRequest::default().with_group_id(group_id("large"));
+    let fetched =
+        kafka.call(7, &fetch.with_topics(Some(vec![topic.with_partition_indexes(vec![1, 99])]))).await;
+    let found = fetched.topics[0].partitions.iter().map(|it| (it.committed_offset, it.metadata.as_deref()));
+    assert_eq!(Vec::from_iter(found), [(1, Some("m1")), (99, Some("m99"))]);
+    let listed = kafka.call(4, &ListGroupsRequest::default()).await.groups;
+    assert_eq!(
+        Vec::from_iter(listed.iter().map(|it| it.group_id.as_str())),
+        ["a", "large", "large-2", "larger"]
+    );
 }

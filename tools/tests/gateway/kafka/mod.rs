@@ -4,6 +4,7 @@ mod access_control;
 mod fetch;
 mod groups;
 pub(crate) mod matrix_operations;
+mod monitoring;
 mod produce;
 mod shared_limits;
 pub(crate) mod test_client;

@@ -45,7 +45,7 @@ async fn join(kafka: &mut KafkaClient, group: &str, metadata_bytes: usize) -> Re
         .with_protocols(vec![protocol])
         .with_session_timeout_ms(600_000)
         .with_rebalance_timeout_ms(600_000);
-    let joined = kafka.call(5, &request).await;
+    let joined = kafka.call(3, &request).await;
     error_code_to_result(joined.error_code, joined.member_id)
 }
 

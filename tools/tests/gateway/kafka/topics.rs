@@ -14,10 +14,17 @@ use kafka_protocol::{
         incremental_alter_configs_request::{AlterConfigsResource, AlterableConfig},
         metadata_request::MetadataRequestTopic,
     },
+    records::TimestampType,
 };
 use sequor_client::{Client, ShorteningPolicy, TopicRetention};
 
 use super::test_client::*;
+use crate::gateway::gateway_harness::Gateway;
+
+/// The operations of `IncrementalAlterConfigs`.
+const SET: i8 = 0;
+const APPEND: i8 = 2;
+const SUBTRACT: i8 = 3;
 
 pub(super) async fn create(kafka: &mut KafkaClient, topic: &str, settings: &[(&str, &str)]) -> Result<()> {
     let setting = |&(name, value): &(&str, &str)| {
@@ -55,8 +62,20 @@ async fn read_topic_setting(kafka: &mut KafkaClient, topic: &str, key: &str) -> 
 }
 
 async fn alter_topic_setting(kafka: &mut KafkaClient, topic: &str, key: &str, value: &str) -> Result<()> {
-    let change =
-        AlterableConfig::default().with_name(to_str_bytes(key)).with_value(Some(to_str_bytes(value)));
+    change_topic_setting(kafka, topic, SET, key, value).await
+}
+
+async fn change_topic_setting(
+    kafka: &mut KafkaClient,
+    topic: &str,
+    operation: i8,
+    key: &str,
+    value: &str,
+) -> Result<()> {
+    let change = AlterableConfig::default()
+        .with_config_operation(operation)
+        .with_name(to_str_bytes(key))
+        .with_value(Some(to_str_bytes(value)));
     let resource =
         AlterConfigsResource::default().with_resource_type(2).with_resource_name(to_str_bytes(topic));
     let request =
@@ -173,8 +192,8 @@ async fn creating_and_altering_refuse_the_same_settings() {
     let kafka = &mut KafkaClient::connect(&gateway).await;
     create(kafka, "old", &[("segment.ms", "5"), ("message.timestamp.type", "CreateTime")]).await.unwrap();
     for (name, value) in [
-        ("message.timestamp.type", "LogAppendTime"),
-        ("max.message.bytes", "5000000"),
+        ("message.timestamp.type", "AppendTime"),
+        ("remote.storage.enable", "true"),
         ("retention.msec", "1"),
         ("segment.ms", "soon"),
     ] {
@@ -182,6 +201,118 @@ async fn creating_and_altering_refuse_the_same_settings() {
         assert_eq!(alter_topic_setting(kafka, "old", name, value).await, Err(InvalidConfig), "{name}");
     }
     assert_eq!(read_topic_setting(kafka, "old", "segment.ms").await, "5");
+}
+
+#[test]
+async fn concurrent_requests_create_a_topic_once_and_each_change_takes_effect() {
+    let (_cluster, gateway, native) = start().await;
+    let first = &mut KafkaClient::connect(&gateway).await;
+    let second = &mut KafkaClient::connect(&gateway).await;
+    let created = <[_; 2]>::from(tokio::join!(create(first, "t", &[]), create(second, "t", &[])));
+    assert!(created.contains(&Ok(())) && created.contains(&Err(TopicAlreadyExists)), "{created:?}");
+    let compact = alter_topic_setting(first, "t", "cleanup.policy", "compact");
+    tokio::try_join!(compact, alter_topic_setting(second, "t", "retention.ms", "120000")).unwrap();
+
+    assert_eq!(read_topic_setting(first, "t", "cleanup.policy").await, "compact");
+    assert_eq!(read_topic_setting(first, "t", "retention.ms").await, "120000");
+    assert_eq!(native.topics().get("t").await.unwrap().unwrap().retention, TopicRetention::FOREVER);
+}
+
+#[test]
+async fn a_topic_stays_compacted_when_a_native_client_changes_its_retention() {
+    let (_cluster, gateway, native) = start().await;
+    let kafka = &mut KafkaClient::connect(&gateway).await;
+    create(kafka, "t", &[("cleanup.policy", "compact")]).await.unwrap();
+    let retention = TopicRetention::Own { age_ms: Some(5000), bytes: None };
+    native.topics().set_retention("t", retention, ShorteningPolicy::Allow).await.unwrap();
+    assert_eq!(read_topic_setting(kafka, "t", "cleanup.policy").await, "compact,delete");
+    assert_eq!(read_topic_setting(kafka, "t", "retention.ms").await, "5000");
+}
+
+#[test]
+async fn a_list_setting_gains_and_loses_items() {
+    let (_cluster, gateway, _) = start().await;
+    let kafka = &mut KafkaClient::connect(&gateway).await;
+    create(kafka, "t", &[]).await.unwrap();
+    for (operation, items, expected) in [
+        (APPEND, "compact", "delete,compact"),
+        (APPEND, "compact", "delete,compact"),
+        (SUBTRACT, "delete", "compact"),
+    ] {
+        change_topic_setting(kafka, "t", operation, "cleanup.policy", items).await.unwrap();
+        assert_eq!(read_topic_setting(kafka, "t", "cleanup.policy").await, expected);
+    }
+    assert_eq!(change_topic_setting(kafka, "t", APPEND, "segment.ms", "1").await, Err(InvalidConfig));
+    assert_eq!(read_topic_setting(kafka, "t", "segment.ms").await, "604800000");
+}
+
+#[test]
+async fn a_topic_limits_its_batches_on_each_gateway_until_it_is_deleted() {
+    let (cluster, gateway, native) = start().await;
+    let kafka = &mut KafkaClient::connect(&gateway).await;
+    let large = &*"x".repeat(1000);
+    create(kafka, "t", &[("max.message.bytes", "5000000")]).await.unwrap();
+    assert_eq!(kafka.produce("t#1", ANONYMOUS, &[large]).await, Ok(0));
+    alter_topic_setting(kafka, "t", "max.message.bytes", "500").await.unwrap();
+    assert_eq!(kafka.produce("t#1", ANONYMOUS, &[large]).await, Err(MessageTooLarge));
+
+    let later_gateway = Gateway::start_with_args(&cluster, &KAFKA_LISTEN);
+    let other = &mut KafkaClient::connect(&later_gateway).await;
+    assert_eq!(other.produce("t#1", ANONYMOUS, &[large]).await, Err(MessageTooLarge));
+    assert_eq!(other.produce("t#1", ANONYMOUS, &["small"]).await, Ok(1));
+
+    native.topics().delete("t").await.unwrap();
+    assert_eq!(other.produce("t", ANONYMOUS, &[large]).await, Ok(0));
+}
+
+#[test]
+async fn a_compacted_topic_rejects_a_batch_and_names_its_records_without_a_key() {
+    let (_cluster, gateway, native) = start().await;
+    let kafka = &mut KafkaClient::connect(&gateway).await;
+    create(kafka, "t", &[("cleanup.policy", "compact")]).await.unwrap();
+    let mut batch = records(ANONYMOUS, &["a", "b", "c"]);
+    batch[0].key = Some("key".into());
+    let response =
+        kafka.call(8, &produce_request("t", &batch)).await.responses.remove(0).partition_responses.remove(0);
+    assert_eq!(response.error_code, InvalidRecord.code());
+    assert_eq!(Vec::from_iter(response.record_errors.iter().map(|it| it.batch_index)), [1, 2]);
+    assert!(stored_values(&native, "t").await.is_empty());
+}
+
+#[test]
+async fn log_append_time_replaces_timestamps_and_still_deduplicates() {
+    let (_cluster, gateway, native) = start().await;
+    let kafka = &mut KafkaClient::connect(&gateway).await;
+    create(kafka, "t", &[("message.timestamp.type", "LogAppendTime")]).await.unwrap();
+    let started_ms = native.wall_clock_ms();
+    let mut responses = Vec::new();
+    for sequence in [0, 1, 0] {
+        let request = produce_request("t", &records((7, 0, sequence), &["x"]));
+        let response = kafka.call(8, &request).await.responses.remove(0).partition_responses.remove(0);
+        responses.push((response.base_offset, response.log_append_time_ms));
+    }
+
+    assert_eq!(responses.pop(), Some((0, -1)), "the retry has stored nothing");
+    assert!(responses[0].1 >= started_ms);
+    for (offset, timestamp) in responses {
+        let record = kafka.fetch("t", offset).await.unwrap().remove(0);
+        assert_eq!((record.timestamp, record.timestamp_type), (timestamp, TimestampType::LogAppend));
+    }
+}
+
+#[test]
+async fn a_topic_without_a_requested_number_of_partitions_gets_the_default_of_the_gateway() {
+    let (cluster, _, _) = start().await;
+    let gateway =
+        Gateway::start_with_args(&cluster, &[KAFKA_LISTEN, ["--kafka-num-partitions", "4"]].concat());
+    let kafka = &mut KafkaClient::connect(&gateway).await;
+    assert_eq!(partition_count(kafka, "automatic", true).await, Ok(4));
+    let topic = CreatableTopic::default()
+        .with_name(to_topic_name("t"))
+        .with_num_partitions(-1)
+        .with_replication_factor(-1);
+    let response = kafka.call(7, &CreateTopicsRequest::default().with_topics(vec![topic])).await;
+    assert_eq!(response.topics[0].num_partitions, 4);
 }
 
 #[test]
@@ -255,7 +386,9 @@ async fn records_of_a_compacted_topic_are_deleted_only_if_its_policy_allows_it()
     let (_cluster, gateway, _) = start().await;
     let kafka = &mut KafkaClient::connect(&gateway).await;
     create(kafka, "schemas", &[("cleanup.policy", "compact")]).await.unwrap();
-    kafka.produce("schemas", ANONYMOUS, &["a"]).await.unwrap();
+    let mut batch = records(ANONYMOUS, &["a"]);
+    batch[0].key = Some("key".into());
+    kafka.call(8, &produce_request("schemas", &batch)).await;
     assert_eq!(delete_records(kafka, "schemas", 1).await, Err(PolicyViolation));
 
     alter_topic_setting(kafka, "schemas", "cleanup.policy", "compact,delete").await.unwrap();

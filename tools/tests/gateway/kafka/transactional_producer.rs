@@ -75,6 +75,7 @@ impl Producer {
     pub(super) fn produce_request(&self, topic: &str, sequence: i32, value: &str) -> ProduceRequest {
         let mut batch = records((self.producer_id.0, self.epoch, sequence), &[value]);
         batch[0].transactional = true;
+        batch[0].key = Some("key".into());
         produce_request(topic, &batch).with_transactional_id(Some(self.id.clone()))
     }
 

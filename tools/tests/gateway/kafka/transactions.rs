@@ -5,8 +5,8 @@ use std::time::Duration;
 use kafka_protocol::{
     ResponseError::*,
     messages::{
-        DescribeProducersRequest, DescribeTransactionsRequest, EndTxnRequest, ListOffsetsRequest,
-        ListTransactionsRequest,
+        ApiVersionsRequest, DescribeProducersRequest, DescribeTransactionsRequest, EndTxnRequest,
+        ListOffsetsRequest, ListTransactionsRequest,
         describe_producers_request::TopicRequest,
         list_offsets_request::{ListOffsetsPartition, ListOffsetsTopic},
     },
@@ -44,6 +44,25 @@ async fn interleaved_transactions_have_one_order_and_delay_no_reader() {
 
     assert_eq!(stored_values(&native, "a").await, ["plain", "second", "first"]);
     assert_eq!(stored_values(&native, "b").await, ["second", "first"]);
+}
+
+#[test]
+async fn librdkafka_gets_a_new_epoch_after_an_abort_so_no_batch_needs_a_retry() {
+    let (_cluster, gateway, native) = start().await;
+    let mut coordinator = Producer::start(&gateway, "tx").await;
+    let software = ApiVersionsRequest::default().with_client_software_name("librdkafka".into());
+    coordinator.kafka.call(3, &software.with_client_software_version("2.16.0".into())).await;
+    let mut delayed = coordinator.reconnect(&gateway).await;
+    coordinator.send("t", "aborted").await.unwrap();
+    assert_eq!(coordinator.end(ABORT).await, Err(UnknownProducerId));
+    assert!(native.transactions().list().await.unwrap().is_empty());
+
+    coordinator.init(HOUR_MS).await.unwrap();
+    coordinator.add_partition("t").await.unwrap();
+    assert_eq!(delayed.produce("t", "delayed").await, Err(InvalidProducerEpoch));
+    coordinator.reconnect(&gateway).await.produce("t", "committed").await.unwrap();
+    coordinator.end(COMMIT).await.unwrap();
+    assert_eq!(stored_values(&native, "t").await, ["committed"]);
 }
 
 #[test]
@@ -181,6 +200,29 @@ async fn delayed_init_does_not_abort_the_transaction_of_its_retry() {
     assert_eq!(old.init(HOUR_MS).await, Err(ConcurrentTransactions));
     producer.end(COMMIT).await.unwrap();
     assert_eq!(stored_values(&native, "t").await, ["x"]);
+}
+
+#[test]
+async fn a_transaction_without_a_batch_can_be_aborted_after_a_reconnect() {
+    let (_cluster, gateway, _) = start().await;
+    let mut producer = Producer::start(&gateway, "tx").await;
+    producer.send("t", "x").await.unwrap();
+    producer.end(COMMIT).await.unwrap();
+    producer.add_partition("t").await.unwrap();
+    assert_eq!(producer.reconnect(&gateway).await.end_with_retry(ABORT).await, Ok(()));
+}
+
+#[test]
+async fn a_producer_that_keeps_asking_for_new_epochs_does_not_starve_its_successor() {
+    let (_cluster, gateway, _) = start().await;
+    let mut old = Producer::start(&gateway, "tx").await;
+    let mut successor = Producer::new(KafkaClient::connect(&gateway).await, "tx");
+    old.send("t", "x").await.unwrap();
+    assert_eq!(successor.init(HOUR_MS).await, Err(ConcurrentTransactions));
+
+    old.init(HOUR_MS).await.unwrap();
+    old.send("t", "x").await.unwrap();
+    assert_eq!(successor.init(HOUR_MS).await, Ok(2));
 }
 
 #[test]

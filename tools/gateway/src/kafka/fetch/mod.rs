@@ -23,6 +23,7 @@ use kafka_protocol::{
 };
 use rand::{Rng, SeedableRng as _, seq::SliceRandom as _};
 use rand_chacha::ChaCha8Rng;
+use sequor_client::protocol::partition::split_name;
 use tokio::{
     sync::OnceCell,
     time::{Instant, sleep_until},
@@ -169,6 +170,11 @@ pub(super) async fn fetch(
             Ok(cursor) => read.state.cursor = Some(cursor.into()),
             Err(error) => read.fail(error.code),
         }
+    }
+    for read in &mut reads {
+        let topic = read.cursor().map(|cursor| split_name(&cursor.partition).0);
+        let rules = topic.map(|topic| connection.server.batch_rules.get(topic)).unwrap_or_default();
+        read.records = RecordEncoder::new(rules.timestamp_type);
     }
     open_tails(&connection.user, &mut reads, random).await;
     tokio::select! {

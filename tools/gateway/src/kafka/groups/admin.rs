@@ -15,7 +15,7 @@ use kafka_protocol::{
     protocol::StrBytes,
 };
 use sequor_client::{
-    KeyRange, Op, RangeQuery, Transaction,
+    KeyRange, Op, Transaction,
     protocol::AclRule,
     stored::{StoredValue as _, kinds},
 };
@@ -29,6 +29,8 @@ use super::{
     offset_store,
 };
 use crate::kafka::{
+    authorized_operations::{self, NOT_REQUESTED},
+    concurrency::map_concurrently,
     connection::Connection,
     error::{ErrorFields as _, KafkaError, Result},
     gateways::responsible_gateway,
@@ -57,11 +59,7 @@ async fn list_coordinated_groups(connection: &Connection) -> Result<Vec<ListedGr
     let kv = &server.users.gateway_user.kv;
     let live = server.gateways.subscribe().borrow().clone();
     let with_members: BTreeSet<_> = list_stored_groups(kv).await?.into_iter().collect();
-    let lags =
-        kv.client().groups().lags_in_key_range(GroupId::keys_of_all_groups(kinds::GROUP_OFFSET)).await?;
-    let undecodable = lags.undecodable_names();
-    let names = lags.items.iter().map(|lag| &lag.group.name).chain(&undecodable);
-    let with_offsets = names.filter_map(|name| Some(GroupId::split_group_and_partition(name)?.0)).collect();
+    let with_offsets = offset_store::list_groups_with_offsets(kv).await?;
 
     let mut listed = Vec::new();
     for id in with_members.union(&with_offsets) {
@@ -101,11 +99,18 @@ pub(in crate::kafka) async fn describe(
             .with_member_assignment(member.assignment)
     };
 
-    let mut groups = Vec::new();
-    for name in request.groups {
-        let summary = summarize_group(connection, &name).await.map_err(KafkaError::into_coordinator_error);
-        let described = DescribedGroup::default().with_group_id(name).with_error_code(summary.error_code());
-        groups.push(match summary {
+    let describe_group = |name: messages::GroupId| async move {
+        let mut described = DescribedGroup::default();
+        let summary = async {
+            let (id, operations) = authorize_describe(connection, &name).await?;
+            if request.include_authorized_operations {
+                described.authorized_operations = operations;
+            }
+            summarize_group(connection, &id).await
+        };
+        let summary = summary.await.map_err(KafkaError::into_coordinator_error);
+        let described = described.with_group_id(name).with_error_code(summary.error_code());
+        match summary {
             Ok(Some(GroupSummary { state, protocol_type, protocol, members })) => described
                 .with_group_state(state.into())
                 .with_protocol_type(protocol_type.into())
@@ -113,9 +118,9 @@ pub(in crate::kafka) async fn describe(
                 .with_members(members.into_iter().map(describe_member).collect()),
             Ok(None) => described.with_group_state("Dead".into()),
             Err(_) => described,
-        });
-    }
-    DescribeGroupsResponse::default().with_groups(groups)
+        }
+    };
+    DescribeGroupsResponse::default().with_groups(map_concurrently(request.groups, describe_group).await)
 }
 
 /// For any other group, the error makes the client send `DescribeGroups`.
@@ -126,13 +131,14 @@ pub(in crate::kafka) async fn describe_consumer_groups(
     let mut groups = Vec::new();
     for name in request.group_ids {
         let described = async {
-            let id = authorize_describe(connection, &name).await?;
+            let (id, operations) = authorize_describe(connection, &name).await?;
             let (described, _) = connection
                 .server
                 .coordinator
                 .update_group(&id, |group| Some(group.as_consumer_group()?.describe()))
                 .await?;
-            Ok(described.ok_or(ResponseError::GroupIdNotFound)?)
+            let operations = if request.include_authorized_operations { operations } else { NOT_REQUESTED };
+            Ok(described.ok_or(ResponseError::GroupIdNotFound)?.with_authorized_operations(operations))
         };
         let described = described.await.map_err(KafkaError::into_coordinator_error);
         let error_code = described.error_code();
@@ -141,21 +147,21 @@ pub(in crate::kafka) async fn describe_consumer_groups(
     ConsumerGroupDescribeResponse::default().with_groups(groups)
 }
 
-async fn authorize_describe(connection: &Connection, name: &str) -> Result<GroupId> {
+/// Returns the id of a group that the user may describe, and the user's authorized operations on it.
+async fn authorize_describe(connection: &Connection, name: &str) -> Result<(GroupId, i32)> {
     let id = GroupId::new(name)?;
     let permissions = connection.fetch_permissions().await?;
     if !permissions.allows(&AclRule::ReadState) {
         permissions.require(&id.required_acl_rule())?;
     }
-    Ok(id)
+    let operations = authorized_operations::on_group(&permissions, &id.required_acl_rule());
+    Ok((id, operations))
 }
 
 /// Returns `None` if the group has neither members nor offsets.
-async fn summarize_group(connection: &Connection, name: &str) -> Result<Option<GroupSummary>> {
-    let id = authorize_describe(connection, name).await?;
-    let (summary, _) = connection.server.coordinator.update_group(&id, |group| group.summary()).await?;
-    let exists = !summary.members.is_empty()
-        || !offset_store::read_offsets(&connection.user.kv, &id).await?.is_empty();
+async fn summarize_group(connection: &Connection, id: &GroupId) -> Result<Option<GroupSummary>> {
+    let (summary, _) = connection.server.coordinator.update_group(id, |group| group.summary()).await?;
+    let exists = !summary.members.is_empty() || offset_store::has_offsets(&connection.user.kv, id).await?;
     Ok(exists.then_some(summary))
 }
 
@@ -184,8 +190,7 @@ async fn delete_group(connection: &Connection, name: &str) -> Result<()> {
     if !is_empty {
         return Err(ResponseError::NonEmptyGroup.into());
     }
-    let first_offset = RangeQuery::new(id.keys_of_all_partitions(kinds::GROUP_OFFSET)).keys_only().limit(1);
-    if undecodable.is_none() && kv.all(first_offset).await?.page.items.is_empty() {
+    if undecodable.is_none() && !offset_store::has_offsets(kv, &id).await? {
         return Err(ResponseError::GroupIdNotFound.into());
     }
 

@@ -242,23 +242,29 @@ impl ClassicGroup {
     }
 
     /// Removes the members that are gone, and those that hold up a rebalance for longer than its timeout.
-    pub(super) fn expire_members(&mut self, now: Instant) {
+    pub(super) fn expire_members(&mut self, now: Instant) -> Vec<String> {
         let timeout = self.members.values().map(|it| it.session.rebalance_timeout).max().unwrap_or_default();
         let is_overdue = now.saturating_duration_since(*self.phase_started.get_or_insert(now)) > timeout;
         let is_overdue = is_overdue && self.phase != Phase::Stable;
         self.remove_members(now, |_, it| {
             it.session.has_expired(now, it.is_waiting) || it.is_abandoned() || is_overdue && !it.is_waiting
-        });
+        })
     }
 
-    fn remove_members(&mut self, now: Instant, is_gone: impl Fn(&str, &Member) -> bool) {
-        let before = self.members.len();
-        self.members.retain(|id, member| !is_gone(id, member));
-        if self.members.len() < before {
+    /// Returns the ids of the removed members.
+    fn remove_members(&mut self, now: Instant, is_gone: impl Fn(&str, &Member) -> bool) -> Vec<String> {
+        let removed: Vec<_> =
+            self.members.extract_if(.., |id, it| is_gone(id, it)).map(|(id, _)| id).collect();
+        if !removed.is_empty() {
             self.has_changed = true;
             self.start_rebalance(now);
             self.complete_join_if_ready(now);
         }
+        removed
+    }
+
+    pub(super) fn sessions(&self) -> Vec<(&String, &MemberSession)> {
+        self.members.iter().map(|(id, member)| (id, &member.session)).collect()
     }
 
     fn has_unassigned_partitions(&self, join: &Join) -> bool {

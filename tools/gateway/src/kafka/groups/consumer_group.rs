@@ -164,7 +164,7 @@ impl Member {
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(super) struct ConsumerGroup {
     /// The highest epoch of any member so far.
-    epoch: i32,
+    pub(super) epoch: i32,
     members: BTreeMap<String, Member>,
     /// Whether the state has to be stored.
     #[serde(skip)]
@@ -353,9 +353,9 @@ impl ConsumerGroup {
     pub(super) fn leave(&mut self, member_id: &str, instance_id: Option<&str>) -> Result<()> {
         let has_instance_id =
             |it: &Member| instance_id.is_some() && it.session.instance_id.as_deref() == instance_id;
-        let has_left =
+        let removed =
             self.remove_members(|id, it| id == member_id || member_id.is_empty() && has_instance_id(it));
-        has_left.then_some(()).ok_or(ResponseError::UnknownMemberId)
+        if removed.is_empty() { Err(ResponseError::UnknownMemberId) } else { Ok(()) }
     }
 
     /// Checks that the caller may commit an offset of a partition: one that it has owned since the epoch of the request
@@ -386,7 +386,7 @@ impl ConsumerGroup {
 
     /// Removes the members that are gone, and those that keep a revoked partition for longer than their rebalance
     /// timeout.
-    pub(super) fn expire_members(&mut self, now: Instant) {
+    pub(super) fn expire_members(&mut self, now: Instant) -> Vec<String> {
         for member in self.members.values_mut() {
             let is_revoking = member.owned.keys().any(|partition| !member.target.contains(partition));
             member.revoking_since = is_revoking.then(|| member.revoking_since.unwrap_or(now));
@@ -394,7 +394,11 @@ impl ConsumerGroup {
         self.remove_members(|_, it| {
             it.session.has_expired(now, false)
                 || it.revoking_since.is_some_and(|at| now > at + it.session.rebalance_timeout)
-        });
+        })
+    }
+
+    pub(super) fn sessions(&self) -> Vec<(&String, &MemberSession)> {
+        self.members.iter().map(|(id, member)| (id, &member.session)).collect()
     }
 
     /// Adds a member. It inherits the target of a previous member with its id, or with its instance id.
@@ -458,15 +462,14 @@ impl ConsumerGroup {
         }
     }
 
-    /// Returns whether any member was removed.
-    fn remove_members(&mut self, is_gone: impl Fn(&str, &Member) -> bool) -> bool {
-        let before = self.members.len();
-        self.members.retain(|id, member| !is_gone(id, member));
-        let has_removed = self.members.len() < before;
-        if has_removed {
+    /// Returns the ids of the removed members.
+    fn remove_members(&mut self, is_gone: impl Fn(&str, &Member) -> bool) -> Vec<String> {
+        let removed: Vec<_> =
+            self.members.extract_if(.., |id, it| is_gone(id, it)).map(|(id, _)| id).collect();
+        if !removed.is_empty() {
             self.update_target_assignments();
         }
-        has_removed
+        removed
     }
 
     fn update_target_assignments(&mut self) {

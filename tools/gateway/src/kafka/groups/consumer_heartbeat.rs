@@ -48,17 +48,18 @@ pub(in crate::kafka) async fn heartbeat(
         .with_error_message(handled.error_message());
     let Ok((epoch, assigned)) = handled else { return response };
 
-    let topics = group_by_topic_id(&assigned)
-        .map(|(id, _, indexes)| TopicPartitions::default().with_topic_id(id).with_partitions(indexes));
-    let assignment = Assignment::default().with_topic_partitions(topics.collect());
-
     // Each change of the assignment starts a new epoch. After an error, a client repeats all fields.
     let needs_assignment = epoch != request.member_epoch || request.rebalance_timeout_ms >= 0;
+    let assignment = (needs_assignment && epoch > JOIN_EPOCH).then(|| {
+        let topics = group_by_topic_id(&assigned)
+            .map(|(id, _, indexes)| TopicPartitions::default().with_topic_id(id).with_partitions(indexes));
+        Assignment::default().with_topic_partitions(topics.collect())
+    });
     response
         .with_member_id(Some(member_id.into()))
         .with_member_epoch(epoch)
         .with_heartbeat_interval_ms(HEARTBEAT_INTERVAL_MS)
-        .with_assignment(Some(assignment).filter(|_| needs_assignment && epoch > JOIN_EPOCH))
+        .with_assignment(assignment)
 }
 
 async fn apply_heartbeat(

@@ -28,7 +28,7 @@ use tokio::{
 
 use super::{
     expiry::fetch_emptied_op, group::Group, group_id::GroupId, handover::end_pending_transactions,
-    member::Contact,
+    member::Contact, roster::Roster,
 };
 use crate::kafka::{
     connection::Connection,
@@ -56,13 +56,19 @@ pub(super) struct StoredGroup {
     pub(super) revision: Revision,
     /// The partitions that have an owner key, with the ids of the members that own them. Each new owner rewrites it.
     owners: BTreeMap<String, String>,
+    roster: Roster,
 }
 
 impl StoredGroup {
     pub(super) async fn load(kv: &Kv, id: &GroupId) -> Result<Self> {
         let Some(item) = kv.get(id.members_key()).await? else { return Ok(Self::default()) };
         let group = Group::decode(&item)?;
-        Ok(Self { owners: partition_owners(&group), group, revision: item.modified })
+        Ok(Self {
+            owners: partition_owners(&group),
+            roster: Roster::of(&group),
+            group,
+            revision: item.modified,
+        })
     }
 
     /// Restores the contacts of an earlier copy with this revision, unless another gateway has changed the group since.
@@ -218,7 +224,7 @@ impl Coordinator {
         // A rejected change may have removed members, so their contacts are copied first.
         let contacts = if user.is_some() { stored.group.contacts_mut() } else { Vec::new() };
         let contacts = contacts.into_iter().map(|(id, contact)| (id.clone(), contact.clone())).collect();
-        stored.group.expire_members(Instant::now());
+        let expired = stored.group.expire_members(Instant::now());
 
         let result = change(&mut stored.group);
         if stored.group.take_dirty_flag() {
@@ -241,6 +247,7 @@ impl Coordinator {
                 }
                 return Err(error);
             }
+            stored.roster.report_changes(id, &stored.group, &expired);
             slot.group_changed.notify_waiters();
         }
         Ok((result, guard.insert(stored).revision))

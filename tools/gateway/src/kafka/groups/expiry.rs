@@ -39,9 +39,7 @@ fn mark_active_op(id: &GroupId, now_ms: i64) -> Op {
 
 /// Returns the write that records that a group loses its last member, if it has offsets that could expire.
 pub(super) async fn fetch_emptied_op(kv: &Kv, id: &GroupId) -> Result<Option<Op>, KvError> {
-    let first = RangeQuery::new(id.keys_of_all_partitions(kinds::GROUP_OFFSET)).keys_only().limit(1);
-    let has_offsets = !kv.range(first).await?.page.items.is_empty();
-    Ok(has_offsets.then(|| mark_active_op(id, kv.client().wall_clock_ms())))
+    Ok(offset_store::has_offsets(kv, id).await?.then(|| mark_active_op(id, kv.client().wall_clock_ms())))
 }
 
 /// Returns the write that records a commit, unless the group's `offsets` or its key already show recent activity.
@@ -80,7 +78,7 @@ async fn fetch_last_activities(kv: &Kv) -> Result<(BTreeMap<GroupId, i64>, Revis
     let offsets = kv.all(RangeQuery::new(GroupId::keys_of_all_groups(kinds::GROUP_OFFSET))).await?;
     let markers = kv.all(RangeQuery::new(GroupId::keys_of_all_groups(GROUP_LAST_ACTIVE))).await?;
     let commits = offsets.page.items.iter().filter_map(|item| {
-        let (id, _) = GroupId::split_group_and_partition(kinds::GROUP_OFFSET.parse(&item.key)?.0)?;
+        let id = GroupId::from_offset_key(&item.key)?;
         let state = ConsumerGroupState::decode(item).ok().filter(|state| {
             state
                 .filter

@@ -15,7 +15,7 @@ use tokio::time::Instant;
 use super::{
     classic_group::ClassicGroup,
     consumer_group::{ConsumerGroup, Heartbeat, JOIN_EPOCH, Partitions, Subscription},
-    member::{Caller, Contact, Join, Joined, MemberSummary},
+    member::{Caller, Contact, Join, Joined, MemberSession, MemberSummary},
 };
 use crate::kafka::{stored::GROUP_MEMBERS, wire::consumer_protocol::PROTOCOL_TYPE};
 
@@ -115,8 +115,24 @@ impl Group {
         }
     }
 
-    /// Removes the members that are gone.
-    pub(super) fn expire_members(&mut self, now: Instant) {
+    /// Returns the id and the session of each member.
+    pub(super) fn sessions(&self) -> Vec<(&String, &MemberSession)> {
+        match self {
+            Self::Classic(group) => group.sessions(),
+            Self::Consumer(group) => group.sessions(),
+        }
+    }
+
+    /// Returns the generation of a classic group, or else the highest epoch of a member.
+    pub(super) fn generation(&self) -> i32 {
+        match self {
+            Self::Classic(group) => group.generation,
+            Self::Consumer(group) => group.epoch,
+        }
+    }
+
+    /// Removes the members that have timed out, and returns their ids.
+    pub(super) fn expire_members(&mut self, now: Instant) -> Vec<String> {
         match self {
             Self::Classic(group) => group.expire_members(now),
             Self::Consumer(group) => group.expire_members(now),

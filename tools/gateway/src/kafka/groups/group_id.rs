@@ -45,6 +45,11 @@ impl GroupId {
         Some((Self(format!("{PREFIX}{encoded}")), stored_name(partition)))
     }
 
+    /// Returns the group to which the key of a committed offset belongs.
+    pub(super) fn from_offset_key(key: &[u8]) -> Option<Self> {
+        Some(Self::split_group_and_partition(kinds::GROUP_OFFSET.parse(key)?.0)?.0)
+    }
+
     /// Returns the group of a key of this kind, which concerns all its partitions.
     pub(super) fn from_key(kind: KeyKind, key: &[u8]) -> Option<Self> {
         let (name, _) = kind.parse(key)?;

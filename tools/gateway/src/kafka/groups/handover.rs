@@ -46,14 +46,11 @@ pub(super) async fn end_pending_transactions(
             let Some(stored) = stored.filter(|it| it.state.pending_groups.contains_key(group)) else {
                 continue;
             };
-            if !stored.try_fence(kv, transaction.unchanged_compare).await? {
+            let reason =
+                format!("it has offsets of partitions that {} assigns to another member", group.as_str());
+            if !stored.try_fence(kv, transaction.unchanged_compare, &reason).await? {
                 return Err(contention_error());
             }
-            tracing::info!(
-                "fenced the transactional id {}: it had offsets of partitions that {} has assigned to another member",
-                transaction.id.as_str(),
-                group.as_str()
-            );
         }
         return Ok(no_new_offsets);
     }

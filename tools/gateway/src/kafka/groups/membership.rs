@@ -105,10 +105,11 @@ pub(in crate::kafka) async fn join(
     client_id: &str,
     version: i16,
 ) -> JoinGroupResponse {
-    let is_new_member = request.member_id.is_empty();
+    let has_no_id = request.member_id.is_empty();
+    let is_new_member = has_no_id || connection.issued_member_ids.take(&request.member_id);
     let timeouts = (request.session_timeout_ms, request.rebalance_timeout_ms);
     let mut join = Join {
-        member_id: if is_new_member {
+        member_id: if has_no_id {
             new_member_id(connection, client_id)
         } else {
             request.member_id.to_string()
@@ -128,6 +129,10 @@ pub(in crate::kafka) async fn join(
         }
         let coordinator = &connection.server.coordinator;
         let is_classic = coordinator.update_group(&id, |group| group.as_consumer_group().is_none()).await?.0;
+        if has_no_id && version >= 4 && join.session.instance_id.is_none() {
+            connection.issued_member_ids.insert(join.member_id.clone());
+            return Err(ResponseError::MemberIdRequired.into());
+        }
         let is_new_static_member = is_new_member && join.session.instance_id.is_some();
         if (!is_classic || is_new_static_member)
             && let Some(mut wanted) =
@@ -155,7 +160,8 @@ pub(in crate::kafka) async fn join(
     let response = JoinGroupResponse::default().with_error_code(joined.error_code());
     let Ok(Joined { generation, protocol, leader_member_id, member_metadata, skip_assignment }) = joined
     else {
-        return response.with_member_id(request.member_id);
+        let is_issued = response.error_code == ResponseError::MemberIdRequired.code();
+        return response.with_member_id(if is_issued { join.member_id.into() } else { request.member_id });
     };
 
     let describe = |(id, instance_id, metadata): (String, Option<String>, _)| {

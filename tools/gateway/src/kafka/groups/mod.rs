@@ -22,12 +22,14 @@ pub(super) mod expiry;
 mod group;
 pub(super) mod group_id;
 mod handover;
+pub(super) mod issued_member_ids;
 pub(super) mod linked_member;
 mod member;
 pub(super) mod membership;
 pub(super) mod offset_store;
 pub(super) mod offsets;
 pub(super) mod pending_offsets;
+mod roster;
 pub(super) mod txn_offset_commit;
 
 pub(super) use group::GROUP_TYPE;

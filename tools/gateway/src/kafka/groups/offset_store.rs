@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use bytes::Bytes;
 use kafka_protocol::ResponseError;
 use sequor_client::{
-    ConsumerGroupState, GroupLag, KeyRange, Kv, Offset, Op, RangeQuery, RecordFilter, Transaction,
+    ConsumerGroupState, GroupLag, KeyRange, Kv, KvError, Offset, Op, RangeQuery, RecordFilter, Transaction,
     protocol::{ProcessedRecordCounts, parent_or_own_name},
     stored::{
         StoredValue as _,
@@ -15,7 +15,13 @@ use sequor_client::{
 };
 
 use super::group_id::GroupId;
-use crate::kafka::error::{KafkaError, Result};
+use crate::kafka::{
+    concurrency::map_concurrently,
+    error::{KafkaError, Result},
+};
+
+/// Reading one offset separately costs about as much as reading this many in a range.
+const RANGE_KEYS_PER_PARTITION_MAX: usize = 64;
 
 /// The offset that a group has committed for a partition.
 #[derive(Debug)]
@@ -57,7 +63,7 @@ pub(super) async fn read_offsets_with_metadata(
     read_keys_with_metadata(kv, id, offset_keys, id.keys_of_all_partitions(STATE)).await
 }
 
-/// Returns the offsets of these partitions with their metadata, and those of the partitions between them.
+/// Returns the offsets of these partitions with their metadata. The result may include other partitions.
 pub(super) async fn read_named_offsets(
     kv: &Kv,
     id: &GroupId,
@@ -67,11 +73,53 @@ pub(super) async fn read_named_offsets(
         let keys: BTreeSet<_> = partitions.iter().map(|partition| key_of(id, partition)).collect();
         Some(KeyRange::between(keys.first()?.clone(), [&keys.last()?[..], &[0]].concat()))
     };
-    match covering_range(GroupId::committed_offset_key).zip(covering_range(GroupId::offset_metadata_key)) {
-        Some((offset_keys, metadata_keys)) => {
-            read_keys_with_metadata(kv, id, offset_keys, metadata_keys).await
-        }
-        None => Ok(BTreeMap::new()),
+    let ranges =
+        covering_range(GroupId::committed_offset_key).zip(covering_range(GroupId::offset_metadata_key));
+    let Some((offset_keys, metadata_keys)) = ranges else { return Ok(BTreeMap::new()) };
+    // A group rarely has enough offsets to make a range too wide for more partitions.
+    let may_be_sparse = (2..=16).contains(&partitions.len());
+    let count_max = partitions.len() * RANGE_KEYS_PER_PARTITION_MAX;
+    if !may_be_sparse || count_keys(kv, offset_keys.clone(), count_max).await? < count_max {
+        return read_keys_with_metadata(kv, id, offset_keys, metadata_keys).await;
+    }
+
+    let read_one = |partition: String| {
+        let offset_key = KeyRange::One(id.committed_offset_key(&partition));
+        read_keys_with_metadata(kv, id, offset_key, KeyRange::One(id.offset_metadata_key(&partition)))
+    };
+    let mut offsets = BTreeMap::new();
+    for found in map_concurrently(partitions.iter().cloned().collect(), read_one).await {
+        offsets.extend(found?);
+    }
+    Ok(offsets)
+}
+
+/// Returns the number of keys in a range, up to `count_max`.
+async fn count_keys(kv: &Kv, keys: KeyRange, count_max: usize) -> Result<usize, KvError> {
+    Ok(kv.range(RangeQuery::new(keys).keys_only().limit(count_max as u32)).await?.page.items.len())
+}
+
+/// Returns whether a group has committed any offset.
+pub(super) async fn has_offsets(kv: &Kv, id: &GroupId) -> Result<bool, KvError> {
+    Ok(count_keys(kv, id.keys_of_all_partitions(kinds::GROUP_OFFSET), 1).await? > 0)
+}
+
+/// Returns the groups that have offsets. It reads at most one page of each group's keys.
+pub(super) async fn list_groups_with_offsets(kv: &Kv) -> Result<BTreeSet<GroupId>> {
+    const PAGE_KEYS: u32 = 256;
+
+    let mut groups = BTreeSet::new();
+    let mut keys = GroupId::keys_of_all_groups(kinds::GROUP_OFFSET);
+    loop {
+        let items = kv.range(RangeQuery::new(keys.clone()).keys_only().limit(PAGE_KEYS)).await?.page.items;
+        let Some(last) = items.last() else { return Ok(groups) };
+        groups.extend(items.iter().filter_map(|item| GroupId::from_offset_key(&item.key)));
+        keys = match GroupId::from_offset_key(&last.key)
+            .map(|id| id.keys_of_all_partitions(kinds::GROUP_OFFSET))
+        {
+            Some(KeyRange::Between { until: Some(group_end), .. }) => keys.remaining_from(&group_end, false),
+            _ => keys.remaining_from(&[&last.key[..], &[0]].concat().into(), false),
+        };
     }
 }
 

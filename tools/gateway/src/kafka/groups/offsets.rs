@@ -9,6 +9,7 @@ use kafka_protocol::{
         OffsetFetchRequest, OffsetFetchResponse, TopicName,
         offset_commit_response::{OffsetCommitResponsePartition, OffsetCommitResponseTopic},
         offset_delete_response::{OffsetDeleteResponsePartition, OffsetDeleteResponseTopic},
+        offset_fetch_request::OffsetFetchRequestGroup,
         offset_fetch_response::{
             OffsetFetchResponseGroup, OffsetFetchResponsePartition, OffsetFetchResponsePartitions,
             OffsetFetchResponseTopic, OffsetFetchResponseTopics,
@@ -26,6 +27,7 @@ use super::{
     group_id::GroupId, member::Caller, offset_store, pending_offsets::fetch_pending_transactions,
 };
 use crate::kafka::{
+    concurrency::map_concurrently,
     connection::Connection,
     error::{ErrorFields as _, KafkaError, Result},
     topics::{fetch_topic_info, partition_name, topic_uuid},
@@ -202,18 +204,13 @@ pub(in crate::kafka) async fn fetch(
         return fetch_group(connection, &request.group_id, topics, request.require_stable).await;
     }
 
-    let mut groups = Vec::new();
-    for group in request.groups {
+    let fetch_one = |group: OffsetFetchRequestGroup| async move {
         let topics =
             group.topics.map(|topics| topics.into_iter().map(|it| (it.name, it.partition_indexes)).collect());
-        groups.push(
-            to_batched_response(
-                fetch_group(connection, &group.group_id, topics, request.require_stable).await,
-            )
-            .with_group_id(group.group_id),
-        );
-    }
-    OffsetFetchResponse::default().with_groups(groups)
+        let response = fetch_group(connection, &group.group_id, topics, request.require_stable).await;
+        to_batched_response(response).with_group_id(group.group_id)
+    };
+    OffsetFetchResponse::default().with_groups(map_concurrently(request.groups, fetch_one).await)
 }
 
 /// Converts a response to the form of version 8, which has several groups (KIP-709).
@@ -307,10 +304,16 @@ async fn delete_unused_offsets(
     let coordinator = &connection.server.coordinator;
     let (id, permissions) = authorize_group(connection, &request.group_id).await?;
     let (members, revision) = coordinator.update_group(&id, |group| group.summary().members).await?;
-    let mut committed = offset_store::read_offsets(&user.kv, &id).await?;
-    if members.is_empty() && committed.is_empty() {
+    if members.is_empty() && !offset_store::has_offsets(&user.kv, &id).await? {
         return Err(ResponseError::GroupIdNotFound.into());
     }
+    let mut named = BTreeSet::new();
+    for topic in &request.topics {
+        named.extend(
+            topic.partitions.iter().filter_map(|it| partition_name(&topic.name, it.partition_index).ok()),
+        );
+    }
+    let mut committed = offset_store::read_named_offsets(&user.kv, &id, &named).await?;
     let mut subscribed = BTreeSet::new();
     for member in members {
         subscribed.extend(decode_subscription(&member.metadata).ok_or(ResponseError::NonEmptyGroup)?.topics);

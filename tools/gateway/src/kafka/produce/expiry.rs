@@ -13,7 +13,7 @@ use sequor_client::{
     protocol::{LimitedResourceKind, ProducerInfo, Rejection, ResourceUsage, RetireRequest, SequenceOutcome},
 };
 
-use super::idempotent::{EpochStart, NAME_PREFIX};
+use super::producer_state::{EpochStart, NAME_PREFIX};
 use crate::kafka::error::KafkaError;
 
 /// Time after a producer's newest batch, in milliseconds, during which its retries are always deduplicated.

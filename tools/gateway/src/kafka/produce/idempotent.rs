@@ -1,29 +1,24 @@
 //! Appends the batches of idempotent producers (KIP-98). The brokers deduplicate them, so a retry may use any gateway.
 //!
-//! Each Kafka producer id has one sequor producer per partition. Kafka's sequence numbers start again in each epoch and
-//! wrap at 2^31, but sequor's continue across epochs. So the instance id of sequor's epoch holds an [`EpochStart`]. All
-//! gateways derive the same mapping from it, and therefore share that epoch. Only a newer Kafka epoch opens the
-//! producer again, which fences the older ones.
+//! | the producer's state is | the batch |
+//! |---|---|
+//! | cached | is sent at once, behind the earlier batches of the connection |
+//! | unknown, and no batch can precede this one | opens the producer in a task, beside those of other partitions |
+//! | unknown | waits for the earlier requests, and then reads the state |
 //!
-//! Invariant: a batch is written only in an epoch whose base is the sequence number at which the epoch started.
-
-use std::{
-    collections::{HashMap, VecDeque},
-    sync::{Mutex, MutexGuard, PoisonError},
-};
+//! If the brokers reject a batch because the state was outdated, the state is read again, and the batch is repeated.
 
 use futures_util::future::Either;
 use kafka_protocol::ResponseError;
 use sequor_client::{
     CallError, Client,
-    protocol::{
-        AppendRequest, AppendResponse, Epoch, Instance, OpenProducerRequest, ProducerId, ProducerInfo,
-        Rejection, Sequence, StageRequest, TransactionError, batch::Batch, limits::NAME_BYTES_MAX,
-    },
+    protocol::{AppendRequest, AppendResponse, Rejection, StageRequest, TransactionError, batch::Batch},
 };
-use xxhash_rust::xxh3::xxh3_64;
 
-use super::{PendingAppend, append_request, expiry::to_open_error};
+use super::{
+    PendingAppend,
+    producer_state::{ATTEMPTS_MAX, ProducerState, contention_error, load_or_open_producer},
+};
 use crate::kafka::{
     connection::Connection,
     error::{KafkaError, Result},
@@ -31,199 +26,136 @@ use crate::kafka::{
     wire::record_batch::ProducerSequence,
 };
 
-/// The prefix of the names of the producers.
-pub(super) const NAME_PREFIX: &str = "kafka/";
-/// The highest bits of an instance id that a gateway has chosen.
-const INSTANCE_TAG: u128 = 0x6b_666b;
-/// Number of bits for the base in an instance id.
-const BASE_BITS: u32 = 56;
-/// Number of Kafka's sequence numbers.
-const SEQUENCE_PERIOD: u64 = 1 << 31;
-/// Number of a producer's newest batches whose retries get their original offsets. Kafka keeps as many.
-const RETRIED_BATCHES_MAX: usize = 5;
-/// Maximum number of times that one batch reads its producer's state.
-const ATTEMPTS_MAX: usize = 8;
-/// Maximum number of producers whose state a connection caches.
-const CACHED_MAX: usize = 10_000;
+/// A batch of an idempotent or transactional producer.
+pub(super) struct IdempotentBatch {
+    pub(super) producer_name: String,
+    pub(super) sequence: ProducerSequence,
+    pub(super) batch: Batch,
+    /// Present if the batch belongs to a transaction.
+    pub(super) staging: Option<StagingPermit>,
+}
 
-/// Returns the name of the producer: `kafka/USER/ID/TOPIC`. A name that would be too long ends with a hash.
-pub(super) fn producer_name(user: Option<&str>, producer_id: i64, topic: &str) -> String {
-    let name = format!("{NAME_PREFIX}{}/{producer_id}/{topic}", user.unwrap_or("local"));
-    if name.len() <= NAME_BYTES_MAX {
-        return name;
+impl IdempotentBatch {
+    /// Sends the batch to the brokers. The returned future must be awaited after those of the earlier batches.
+    pub(super) async fn submit(mut self, connection: &Connection) -> Result<PendingAppend<'_>> {
+        let state = match connection.producers.get(&self.producer_name, self.sequence.epoch) {
+            Some(state) => state,
+            None if self.has_no_predecessor() => return Ok(self.spawn_first_append(connection)),
+            None => self.load_state_in_order(connection).await?,
+        };
+        let (numbered, request) = state.number_batch(self.batch, self.sequence.sequence);
+        self.batch = numbered;
+        let attempt = self.start_write(&connection.user.client, request).await;
+        Ok(Box::pin(async move { self.finish(connection, &state, attempt.await).await }))
     }
-    format!("{}{:016x}", &name[..name.floor_char_boundary(NAME_BYTES_MAX - 16)], xxh3_64(name.as_bytes()))
-}
 
-/// Where an epoch of a Kafka producer starts.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct EpochStart {
-    kafka_epoch: i16,
-    /// Kafka's first sequence number. It is 0, unless the producer had expired.
-    first_kafka_sequence: i32,
-    /// The sequence number that stands for `first_kafka_sequence`.
-    first_native_sequence: Sequence,
-}
+    /// Returns whether no earlier batch can still be stored. A transactional id fences its earlier epochs.
+    fn has_no_predecessor(&self) -> bool {
+        self.sequence.sequence == 0 && (self.sequence.epoch == 0 || self.staging.is_some())
+    }
 
-impl EpochStart {
-    /// Returns `None` if no gateway opened the producer.
-    pub(super) fn from_producer_info(producer: &ProducerInfo) -> Option<Self> {
-        let bits = u128::from_le_bytes(producer.instance.0);
-        let fields = bits >> BASE_BITS;
-        let first_native_sequence = Sequence(bits as u64 % (1 << BASE_BITS));
-        (fields >> 48 == INSTANCE_TAG).then_some(Self {
-            kafka_epoch: (fields >> 32) as i16,
-            first_kafka_sequence: fields as i32,
-            first_native_sequence,
+    fn spawn_first_append(mut self, connection: &Connection) -> PendingAppend<'_> {
+        let client = connection.user.client.clone();
+        let append = async move { (self.load_state_and_append(&client, Ok(())).await, self.producer_name) };
+        let task = connection.user.client.config().spawn(append);
+        Box::pin(async move {
+            let (result, name) = task.await.map_err(|_| ResponseError::RequestTimedOut)?;
+            let (written, state) = result?;
+            connection.producers.insert(name, state);
+            Ok(written)
         })
     }
 
-    fn encode_as_instance(self) -> Instance {
-        let fields = INSTANCE_TAG << 48
-            | u128::from(self.kafka_epoch as u16) << 32
-            | u128::from(self.first_kafka_sequence as u32);
-        Instance((fields << BASE_BITS | u128::from(self.first_native_sequence.0)).to_le_bytes())
-    }
-}
-
-/// What a gateway needs to know to append for a producer. It may be outdated: the brokers then reject the batch.
-#[derive(Clone, Debug)]
-pub(super) struct ProducerState {
-    id: ProducerId,
-    epoch: Epoch,
-    epoch_start: EpochStart,
-    /// The first sequence numbers of the newest written batches, oldest first.
-    recent_batch_sequences: VecDeque<Sequence>,
-}
-
-impl ProducerState {
-    /// Returns the sequence number that Kafka's stands for: of those that it can, the closest to the newest batch.
-    fn to_native_sequence(&self, kafka_sequence: i32) -> Sequence {
-        let lowest = self
-            .epoch_start
-            .first_native_sequence
-            .plus((kafka_sequence.wrapping_sub(self.epoch_start.first_kafka_sequence) & i32::MAX) as u64);
-        let newest = self.recent_batch_sequences.back().unwrap_or(&self.epoch_start.first_native_sequence);
-        let wraps = (newest.0 + SEQUENCE_PERIOD / 2).saturating_sub(lowest.0) / SEQUENCE_PERIOD;
-        lowest.plus(wraps * SEQUENCE_PERIOD)
+    async fn load_state_in_order(&self, connection: &Connection) -> Result<ProducerState> {
+        connection.wait_for_earlier_requests().await;
+        let may_start = self.check_producer_may_start(connection);
+        let state =
+            load_or_open_producer(&connection.user.client, &self.producer_name, self.sequence, may_start)
+                .await?;
+        connection.producers.insert(self.producer_name.clone(), state.clone());
+        Ok(state)
     }
 
-    /// Gives a batch its producer and its sequence numbers.
-    fn number_batch(&self, batch: Batch, kafka_sequence: i32) -> (Batch, AppendRequest) {
-        let first_unacked = *self
-            .recent_batch_sequences
-            .iter()
-            .rev()
-            .nth(RETRIED_BATCHES_MAX - 1)
-            .unwrap_or(&self.epoch_start.first_native_sequence);
-        let batch = batch.with_producer(self.id, self.epoch, self.to_native_sequence(kafka_sequence));
-        let request = append_request(&batch, first_unacked);
-        (batch, request)
+    fn check_producer_may_start(&self, connection: &Connection) -> Result<()> {
+        let partition = self.batch.topic().unwrap_or_default();
+        let now_ms = connection.user.client.wall_clock_ms();
+        connection.failed_batches.check_producer_may_start(partition, self.sequence, now_ms)
     }
 
-    fn record_write(&mut self, first: Sequence) {
-        if self.recent_batch_sequences.back().is_none_or(|newest| *newest < first) {
-            self.recent_batch_sequences.push_back(first);
-            self.recent_batch_sequences
-                .drain(..self.recent_batch_sequences.len().saturating_sub(RETRIED_BATCHES_MAX));
-        }
-    }
-}
-
-/// The states of the producers that use one connection, by name.
-#[derive(Debug, Default)]
-pub(in crate::kafka) struct ProducerCache(Mutex<HashMap<String, ProducerState>>);
-
-impl ProducerCache {
-    fn lock(&self) -> MutexGuard<'_, HashMap<String, ProducerState>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn insert(&self, name: String, state: ProducerState) {
-        let mut states = self.lock();
-        if states.len() == CACHED_MAX {
-            states.clear();
-        }
-        states.insert(name, state);
-    }
-}
-
-/// Queues a batch for the brokers, which stage it if there is a permit. Returns the future of the response.
-async fn start_write<'a>(
-    client: &'a Client,
-    append: AppendRequest,
-    staging: Option<&StagingPermit>,
-) -> impl Future<Output = Result<AppendResponse, CallError>> + use<'a> {
-    match staging {
-        Some(permit) => {
-            Either::Left(client.start_call(StageRequest { target: permit.target(), append }).await)
-        }
-        None => Either::Right(client.start_call(append).await),
-    }
-}
-
-/// Sends a batch to the brokers, without waiting for the earlier batches of the connection if its producer is cached.
-/// The returned future must be awaited after those of the earlier batches.
-pub(super) async fn submit_idempotent_batch<'a>(
-    connection: &'a Connection,
-    sequence: ProducerSequence,
-    batch: Batch,
-    staging: Option<StagingPermit>,
-) -> Result<PendingAppend<'a>> {
-    let client = &connection.user.client;
-    let cache = &connection.producers;
-    let partition = batch.topic().unwrap_or_default().to_owned();
-    let name = producer_name(connection.user.name.as_deref(), sequence.producer_id, &partition);
-    let cached =
-        cache.lock().get(&name).filter(|state| state.epoch_start.kafka_epoch == sequence.epoch).cloned();
-    let check_start = move || {
-        connection.failed_batches.check_producer_may_start(&partition, sequence, client.wall_clock_ms())
-    };
-    let state = match cached {
-        Some(state) => state,
-        // No batch precedes the first one, so the producers of many partitions can be opened at the same time.
-        None if (sequence.epoch, sequence.sequence) == (0, 0) => {
-            let client = client.clone();
-            let task = connection.user.client.config().spawn(async move {
-                (reload_producer_and_append(&client, &name, sequence, batch, Ok(()), staging).await, name)
-            });
-            return Ok(Box::pin(async move {
-                let (result, name) = task.await.map_err(|_| ResponseError::RequestTimedOut)?;
-                let (written, state) = result?;
-                cache.insert(name, state);
-                Ok(written)
-            }));
-        }
-        None => {
-            connection.wait_for_earlier_requests().await;
-            let state = load_or_open_producer(client, &name, sequence, check_start()).await?;
-            cache.insert(name.clone(), state.clone());
-            state
-        }
-    };
-    let (batch, request) = state.number_batch(batch, sequence.sequence);
-    let attempt = start_write(client, request, staging.as_ref()).await;
-
-    Ok(Box::pin(async move {
-        let result = attempt.await;
-        if result.is_err() {
-            // New batches now wait until the pipeline is empty. Otherwise they would keep overtaking the retries.
-            cache.lock().remove(&name);
-        } else if let Some(state) = cache.lock().get_mut(&name).filter(|it| it.id == state.id) {
-            state.record_write(batch.first_sequence());
-        }
-
-        match result {
-            Err(CallError::Rejected(rejection))
-                if is_stale_producer_state(&rejection) || is_out_of_order(&rejection) =>
-            {
-                Ok(reload_producer_and_append(client, &name, sequence, batch, check_start(), staging)
-                    .await?
-                    .0)
+    /// Queues the batch for the brokers, and returns the future of their response.
+    async fn start_write<'a>(
+        &self,
+        client: &'a Client,
+        append: AppendRequest,
+    ) -> impl Future<Output = Result<AppendResponse, CallError>> + use<'a> {
+        match &self.staging {
+            Some(permit) => {
+                Either::Left(client.start_call(StageRequest { target: permit.target(), append }).await)
             }
-            result => Ok(result?),
+            None => Either::Right(client.start_call(append).await),
         }
-    }))
+    }
+
+    /// Returns the result of the batch, given that of its first attempt with `state`.
+    async fn finish(
+        mut self,
+        connection: &Connection,
+        state: &ProducerState,
+        attempt: Result<AppendResponse, CallError>,
+    ) -> Result<AppendResponse> {
+        let error = match attempt {
+            Ok(written) => {
+                connection.producers.record_write(&self.producer_name, state.id, self.batch.first_sequence());
+                return Ok(written);
+            }
+            Err(error) => error,
+        };
+
+        // New batches now wait until the pipeline is empty. Otherwise they would keep overtaking the retries.
+        connection.producers.remove(&self.producer_name);
+        if !matches!(&error, CallError::Rejected(it) if is_stale_producer_state(it) || is_out_of_order(it)) {
+            return Err(error.into());
+        }
+        let may_start = self.check_producer_may_start(connection);
+        Ok(self.load_state_and_append(&connection.user.client, may_start).await?.0)
+    }
+
+    /// Appends the batch with the producer's current state, and returns the state after it. An unknown producer gets
+    /// the error in `may_start`, if any.
+    pub(super) async fn load_state_and_append(
+        &mut self,
+        client: &Client,
+        may_start: Result<()>,
+    ) -> Result<(AppendResponse, ProducerState)> {
+        for _ in 0..ATTEMPTS_MAX {
+            let mut state =
+                load_or_open_producer(client, &self.producer_name, self.sequence, may_start.clone()).await?;
+            let (numbered, request) = state.number_batch(self.batch.clone(), self.sequence.sequence);
+            if let Some(permit) = &mut self.staging {
+                permit.renew(&client.kv()).await?;
+            }
+            let rejection = match self.start_write(client, request).await.await {
+                Err(CallError::Rejected(rejection)) => rejection,
+                result => {
+                    state.record_write(numbered.first_sequence());
+                    return Ok((result?, state));
+                }
+            };
+
+            let code = match rejection {
+                // Clients treat this code as a success without an offset. Any other code makes them resend the batch.
+                // A batch that an earlier transaction has committed is not part of this one.
+                Rejection::AlreadyCommitted { .. } if self.staging.is_none() => {
+                    ResponseError::DuplicateSequenceNumber
+                }
+                _ if is_out_of_order(&rejection) => ResponseError::OutOfOrderSequenceNumber,
+                _ if is_stale_producer_state(&rejection) => continue,
+                _ => return Err(rejection.into()),
+            };
+            return Err(KafkaError::new(code, rejection.to_string()));
+        }
+        Err(contention_error())
+    }
 }
 
 fn is_stale_producer_state(rejection: &Rejection) -> bool {
@@ -246,132 +178,4 @@ fn is_out_of_order(rejection: &Rejection) -> bool {
             | Rejection::Aborted { .. }
             | Rejection::AlreadyCommitted { .. }
     )
-}
-
-pub(super) async fn reload_producer_and_append(
-    client: &Client,
-    name: &str,
-    sequence: ProducerSequence,
-    batch: Batch,
-    may_start: Result<()>,
-    mut staging: Option<StagingPermit>,
-) -> Result<(AppendResponse, ProducerState)> {
-    for _ in 0..ATTEMPTS_MAX {
-        let mut state = load_or_open_producer(client, name, sequence, may_start.clone()).await?;
-        let (numbered, request) = state.number_batch(batch.clone(), sequence.sequence);
-        if let Some(permit) = &mut staging {
-            permit.renew(&client.kv()).await?;
-        }
-        let rejection = match start_write(client, request, staging.as_ref()).await.await {
-            Err(CallError::Rejected(rejection)) => rejection,
-            result => {
-                state.record_write(numbered.first_sequence());
-                return Ok((result?, state));
-            }
-        };
-
-        let code = match rejection {
-            // Clients treat this code as a success without an offset. Any other code makes them resend the batch.
-            // A batch that an earlier transaction has committed is not part of this one.
-            Rejection::AlreadyCommitted { .. } if staging.is_none() => ResponseError::DuplicateSequenceNumber,
-            _ if is_out_of_order(&rejection) => ResponseError::OutOfOrderSequenceNumber,
-            _ if is_stale_producer_state(&rejection) => continue,
-            _ => return Err(rejection.into()),
-        };
-        return Err(KafkaError::new(code, rejection.to_string()));
-    }
-    Err(contention_error())
-}
-
-fn contention_error() -> KafkaError {
-    KafkaError::unavailable("other requests keep changing this producer")
-}
-
-/// Reads a producer's state, and opens the producer if this is the first batch of a Kafka epoch.
-///
-/// # Errors
-/// Returns `InvalidProducerEpoch` for an old epoch. Returns `OutOfOrderSequenceNumber` if a new epoch does not start
-/// at 0. For an unknown producer, returns the error in `may_start`, if any.
-async fn load_or_open_producer(
-    client: &Client,
-    name: &str,
-    sequence: ProducerSequence,
-    may_start: Result<()>,
-) -> Result<ProducerState> {
-    let mut current = client.producers().get(name).await?;
-    for _ in 0..ATTEMPTS_MAX {
-        let first_kafka_sequence = match current
-            .as_ref()
-            .and_then(|producer| Some((producer, EpochStart::from_producer_info(producer)?)))
-        {
-            Some((_, epoch_start)) if epoch_start.kafka_epoch > sequence.epoch => {
-                return Err(ResponseError::InvalidProducerEpoch.into());
-            }
-            Some((producer, epoch_start)) if epoch_start.kafka_epoch == sequence.epoch => {
-                let of_epoch = producer.batches.iter().filter(|batch| batch.epoch == producer.epoch);
-                let recent_batch_sequences: VecDeque<_> = of_epoch.map(|batch| batch.first).collect();
-                if producer.next == epoch_start.first_native_sequence || !recent_batch_sequences.is_empty() {
-                    return Ok(ProducerState {
-                        id: producer.id,
-                        epoch: producer.epoch,
-                        epoch_start,
-                        recent_batch_sequences,
-                    });
-                }
-
-                // The previous epoch wrote a batch just before it was fenced, so the base is too low.
-                epoch_start.first_kafka_sequence
-            }
-            Some(_) if sequence.sequence != 0 => return Err(ResponseError::OutOfOrderSequenceNumber.into()),
-            Some(_) => 0,
-            None => may_start.clone().map(|()| sequence.sequence)?,
-        };
-
-        let (expected_epoch, first_native_sequence) =
-            current.map_or((Epoch(0), Sequence(0)), |it| (it.epoch, it.next));
-        let instance =
-            EpochStart { kafka_epoch: sequence.epoch, first_kafka_sequence, first_native_sequence }
-                .encode_as_instance();
-        let open = OpenProducerRequest { name: name.into(), instance, expected_epoch };
-        current = match client.call(open).await {
-            Err(CallError::Rejected(Rejection::Fenced { .. })) => client.producers().get(name).await?,
-            opened => Some(opened.map_err(|error| to_open_error(error, first_kafka_sequence != 0))?),
-        };
-    }
-    Err(contention_error())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn sequence_numbers_continue_when_kafkas_wrap() {
-        let epoch_start =
-            EpochStart { kafka_epoch: 0, first_kafka_sequence: 0, first_native_sequence: Sequence(100) };
-        let sequence = |newest: u64, kafka_sequence| {
-            let id = ProducerId(1);
-            let epoch = Epoch(1);
-            let recent_batch_sequences = [Sequence(100 + newest)].into();
-            ProducerState { id, epoch, epoch_start, recent_batch_sequences }
-                .to_native_sequence(kafka_sequence)
-                .0
-                - 100
-        };
-        assert_eq!(sequence(5, 0), 0);
-        assert_eq!(sequence(5, i32::MAX), SEQUENCE_PERIOD - 1, "a gap, and not a number before the base");
-        assert_eq!(sequence(SEQUENCE_PERIOD - 2, 3), SEQUENCE_PERIOD + 3);
-        assert_eq!(
-            sequence(SEQUENCE_PERIOD + 3, i32::MAX),
-            SEQUENCE_PERIOD - 1,
-            "a retry from before the wrap"
-        );
-        assert_eq!(sequence(7 * SEQUENCE_PERIOD + 3, 9), 7 * SEQUENCE_PERIOD + 9);
-    }
-
-    #[test]
-    fn long_topics_get_distinct_names_within_the_limit() {
-        let [a, b] = ["a", "b"].map(|end| producer_name(Some("shop"), 7, &("x".repeat(248) + end)));
-        assert!(a != b && a.len() == NAME_BYTES_MAX && a.starts_with("kafka/shop/7/xxx"));
-    }
 }

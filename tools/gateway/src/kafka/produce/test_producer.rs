@@ -10,9 +10,8 @@ use sequor_client::{
 };
 
 use super::{
-    failed_batches::FailedBatches,
-    idempotent::{producer_name, reload_producer_and_append},
-    producer_id::new_producer_id,
+    failed_batches::FailedBatches, idempotent::IdempotentBatch, producer_id::new_producer_id,
+    producer_state::producer_name,
 };
 use crate::kafka::wire::record_batch::ProducerSequence;
 
@@ -52,7 +51,8 @@ impl<'a> TestProducer<'a> {
         let name = self.name(partition);
         let sequence = ProducerSequence { producer_id: self.id, epoch: 0, sequence, is_transactional: false };
         let may_start = self.failed_batches.check_producer_may_start(&name, sequence, self.now_ms);
-        let result = reload_producer_and_append(self.client, &name, sequence, batch, may_start, None).await;
+        let mut batch = IdempotentBatch { producer_name: name.clone(), sequence, batch, staging: None };
+        let result = batch.load_state_and_append(self.client, may_start).await;
         self.failed_batches.record_outcome(&name, sequence, result.is_ok());
         result.map(|(written, _)| written.first).map_err(|error| error.code)
     }

@@ -52,7 +52,7 @@ calls! {
     FetchRequest 11 1000 |it| it.responses[0].partitions[0].error_code;
     OffsetCommitRequest 8 300 |it| it.topics[0].partitions[0].error_code;
     OffsetFetchRequest 7 300 |it| it.topics[0].partitions[0].error_code;
-    JoinGroupRequest 5 30_000 |it| it.error_code;
+    JoinGroupRequest 3 30_000 |it| it.error_code;
     SyncGroupRequest 3 30_000 |it| it.error_code;
     HeartbeatRequest 3 300 |it| it.error_code;
 }

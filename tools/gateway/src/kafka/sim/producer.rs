@@ -56,6 +56,18 @@ impl<'a> Producer<'a> {
         }
     }
 
+    /// Asks for the next epoch, as librdkafka does after an abort.
+    pub(super) async fn bump_epoch(&mut self) -> Result<()> {
+        let request = InitProducerIdRequest::default()
+            .with_transactional_id(Some(self.transactional_id.clone()))
+            .with_transaction_timeout_ms(TRANSACTION_TIMEOUT_MS)
+            .with_producer_id(self.id)
+            .with_producer_epoch(self.epoch);
+        self.epoch = self.to_coordinator.call(&request).await?.producer_epoch;
+        self.next_sequences.clear();
+        Ok(())
+    }
+
     pub(super) async fn add_partition(&mut self, partition: &str) -> Result<()> {
         let (topic, index) = split_partition(partition);
         let topic = AddPartitionsToTxnTopic::default().with_name(topic).with_partitions(vec![index]);

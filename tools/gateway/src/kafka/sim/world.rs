@@ -3,6 +3,7 @@
 use std::{
     cell::{Cell, RefCell},
     net::Ipv4Addr,
+    num::NonZeroU32,
     ops::Range,
     sync::Arc,
     time::Duration,
@@ -40,7 +41,15 @@ impl Gateway {
         let config = process.client_config();
         let address = format!("gateway-{number}:9092").parse().unwrap();
         let memory = BodyMemory::for_gateway();
-        let server = KafkaServer::start(&config, Authenticator::default(), address, 0, WATCHES_MAX, memory);
+        let server = KafkaServer::start(
+            &config,
+            Authenticator::default(),
+            address,
+            NonZeroU32::MIN,
+            0,
+            WATCHES_MAX,
+            memory,
+        );
         Self { server: server.await.unwrap(), process, connections: Vec::new(), is_reachable: true }
     }
 

@@ -131,6 +131,9 @@ impl<'a> Writer<'a> {
         }
         self.producer.end_transaction(commits).await?;
         attempt.is_committed = Some(commits);
+        if !commits && world.chance(30) {
+            self.producer.bump_epoch().await?;
+        }
         Ok(())
     }
 

@@ -18,7 +18,7 @@ use kafka_protocol::{
     },
 };
 use sequor_client::{
-    CallError, Offset, TopicRetention,
+    CallError, Client, Offset, TopicRetention,
     protocol::{
         ChangeTopicRequest, Rejection, TopicChange, TopicId, check_parent_topic_name,
         partition::PARTITIONS_MAX,
@@ -29,9 +29,11 @@ use uuid::Uuid;
 use super::{
     config::{DescribedSettings, TopicConfig},
     fetch_topic_bounds, fetch_topic_by_id, fetch_topic_info, partition_name, require_manage_permission,
+    topic_lock::with_topic_lock,
     topic_uuid,
 };
 use crate::kafka::{
+    concurrency::map_concurrently,
     connection::Connection,
     error::{ErrorFields as _, KafkaError, Result},
     groups::offset_store,
@@ -47,7 +49,7 @@ pub(in crate::kafka) async fn create_topics(
     let mut counts = HashMap::<_, usize>::new();
     request.topics.iter().for_each(|topic| *counts.entry(topic.name.clone()).or_default() += 1);
     let distinct = request.topics.into_iter().filter_map(|topic| Some((counts.remove(&topic.name)?, topic)));
-    let results = distinct.map(|(count, topic)| async move {
+    let create = |(count, topic): (usize, CreatableTopic)| async move {
         let created = match count {
             1 => create_topic(connection, &topic, request.validate_only).await,
             _ => Err(KafkaError::new(ResponseError::InvalidRequest, "the request names this topic twice")),
@@ -66,8 +68,8 @@ pub(in crate::kafka) async fn create_topics(
             .with_num_partitions(partitions.get() as i32)
             .with_replication_factor(1)
             .with_configs(Some(settings.collect()))
-    });
-    CreateTopicsResponse::default().with_topics(join_all(results).await)
+    };
+    CreateTopicsResponse::default().with_topics(map_concurrently(distinct.collect(), create).await)
 }
 
 async fn create_topic(
@@ -79,15 +81,11 @@ async fn create_topic(
     let name = topic.name.as_str();
     require_manage_permission(connection, name).await?;
     check_parent_topic_name(name)?;
-    if client.topics().get(name).await?.is_some() {
-        return Err(KafkaError::new(
-            ResponseError::TopicAlreadyExists,
-            format!("topic {name} already exists"),
-        ));
-    }
+    check_absent(client, name).await?;
 
     let partitions = match (topic.num_partitions, topic.assignments.len()) {
-        (-1, assigned) => parse_partition_count(assigned.max(1) as i32)?,
+        (-1, 0) => connection.server.default_partition_count,
+        (-1, assigned) => parse_partition_count(assigned as i32)?,
         (count, 0) => parse_partition_count(count)?,
         _ => {
             return Err(KafkaError::new(
@@ -114,9 +112,22 @@ async fn create_topic(
         return Ok((Uuid::nil(), partitions, settings));
     }
 
-    let created = client.topics().create_partitioned(name, config.retention(inherited), partitions).await?;
-    config.store(&gateway.kv, &created).await?;
+    let create = async {
+        check_absent(client, name).await?;
+        let created =
+            client.topics().create_partitioned(name, config.retention(inherited), partitions).await?;
+        config.store(&gateway.kv, &created).await?;
+        connection.server.batch_rules.wait_for(name, config.batch_rules()).await;
+        Ok(created)
+    };
+    let created = with_topic_lock(&connection.server, name, create).await?;
     Ok((topic_uuid(connection.server.timeline_hash, created.id), partitions, settings))
+}
+
+async fn check_absent(client: &Client, name: &str) -> Result<()> {
+    let exists =
+        |_| Err(KafkaError::new(ResponseError::TopicAlreadyExists, format!("topic {name} already exists")));
+    client.topics().get(name).await?.map_or(Ok(()), exists)
 }
 
 fn parse_partition_count(count: i32) -> Result<NonZeroU32> {
@@ -224,21 +235,19 @@ pub(in crate::kafka) async fn delete_records(
 ) -> DeleteRecordsResponse {
     let mut results = Vec::new();
     for topic in request.topics {
-        let allowed = check_deletion_allowed(connection, &topic.name).await;
-        let mut partitions = Vec::new();
-        for partition in &topic.partitions {
-            let trim = async {
-                allowed.clone()?;
-                trim_partition(connection, &topic.name, partition).await
+        let name = &topic.name;
+        let allowed = &check_deletion_allowed(connection, name).await;
+        let trim = |partition: DeleteRecordsPartition| async move {
+            let first = match allowed {
+                Ok(()) => trim_partition(connection, name, &partition).await,
+                Err(error) => Err(error.clone()),
             };
-            let first = trim.await;
-            partitions.push(
-                DeleteRecordsPartitionResult::default()
-                    .with_partition_index(partition.partition_index)
-                    .with_error_code(first.error_code())
-                    .with_low_watermark(first.map_or(-1, |first| first.0 as i64)),
-            );
-        }
+            DeleteRecordsPartitionResult::default()
+                .with_partition_index(partition.partition_index)
+                .with_error_code(first.error_code())
+                .with_low_watermark(first.map_or(-1, |first| first.0 as i64))
+        };
+        let partitions = map_concurrently(topic.partitions, trim).await;
         results.push(DeleteRecordsTopicResult::default().with_name(topic.name).with_partitions(partitions));
     }
     DeleteRecordsResponse::default().with_topics(results)

@@ -8,26 +8,28 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use bytes::Bytes;
 use kafka_protocol::ResponseError;
 use sequor_client::{
-    Compare, CompareOp, KeyRange, Kv, KvError, Op, RangeQuery, TopicInfo, TopicRetention, Transaction,
-    protocol::limits::BATCH_BYTES_MAX, stored::StoredValue as _,
+    Compare, CompareOp, KeyRange, Kv, KvError, Op, RangeQuery, Revision, TopicInfo, TopicRetention,
+    Transaction, stored::StoredValue as _,
 };
 use serde::{Deserialize, Serialize};
 
-use super::settings::check_setting;
+use super::settings::{ConfigType, check_setting, config_type, defaults};
 use crate::kafka::{
     error::{KafkaError, Result},
     stored::{StoredTopicConfig, TOPIC_CONFIG},
+    wire::record_batch::{BatchRules, TimestampType},
 };
 
 /// The sources of a setting: the topic, a retention rule (`DYNAMIC_DEFAULT_BROKER_CONFIG`), and a built-in default.
 const TOPIC_SOURCE: i8 = 1;
 const RULE_SOURCE: i8 = 3;
 const DEFAULT_SOURCE: i8 = 5;
-/// Maximum total size in bytes of a topic's settings without an effect. The gateway stores them under its own identity,
-/// so no quota of the user applies.
-const IGNORED_BYTES_MAX: usize = 4 << 10;
+/// Maximum total size in bytes of a topic's other settings. The gateway stores them under its own identity, so no
+/// quota of the user applies.
+const OTHERS_BYTES_MAX: usize = 4 << 10;
 
 /// The value and the source of each setting, by name.
 pub(super) type DescribedSettings = BTreeMap<String, (String, i8)>;
@@ -39,6 +41,8 @@ enum CleanupPolicy {
     Delete,
     Compact,
     CompactAndDelete,
+    /// The same in the other order, which programs expect to read back.
+    DeleteAndCompact,
 }
 
 /// The settings of a topic.
@@ -49,8 +53,8 @@ pub(in crate::kafka) struct TopicConfig {
     retention_ms: Option<i64>,
     /// `retention.bytes` if it is set, where -1 means no limit.
     retention_bytes: Option<i64>,
-    /// The settings without an effect, which programs expect to read back.
-    ignored: BTreeMap<String, String>,
+    /// The settings of `settings.rs`. Programs expect to read back even those without an effect.
+    others: BTreeMap<String, String>,
 }
 
 impl TopicConfig {
@@ -61,11 +65,15 @@ impl TopicConfig {
             return Ok(Self::from_topic(topic));
         };
         let config = stored.config.with_copied_limits(topic);
-        Ok(if config.retention(topic.retention_rule.retention) == topic.retention {
-            config
-        } else {
-            Self { ignored: config.ignored, ..Self::from_topic(topic) }
-        })
+        if config.retention(topic.retention_rule.retention) == topic.retention {
+            return Ok(config);
+        }
+        // A native client has changed the retention. A compacted topic stays compacted.
+        let policy = match config.policy {
+            CleanupPolicy::Compact => CleanupPolicy::CompactAndDelete,
+            other => other,
+        };
+        Ok(Self { policy, others: config.others, ..Self::from_topic(topic) })
     }
 
     /// Returns whether the stored settings for this name have the policy `compact`. They may outlive their topic.
@@ -144,29 +152,59 @@ impl TopicConfig {
             "retention.ms" => self.retention_ms = limit()?,
             "retention.bytes" => self.retention_bytes = limit()?,
             "cleanup.policy" => {
-                self.policy = match &*value.unwrap_or("delete").replace(' ', "") {
-                    "delete" => CleanupPolicy::Delete,
-                    "compact" => CleanupPolicy::Compact,
-                    "compact,delete" | "delete,compact" => CleanupPolicy::CompactAndDelete,
+                let mut items: Vec<_> = value.unwrap_or("delete").split(',').map(str::trim).collect();
+                items.dedup();
+                self.policy = match items[..] {
+                    ["delete"] => CleanupPolicy::Delete,
+                    ["compact"] => CleanupPolicy::Compact,
+                    ["compact", "delete"] => CleanupPolicy::CompactAndDelete,
+                    ["delete", "compact"] => CleanupPolicy::DeleteAndCompact,
                     _ => return Err(invalid("`delete`, `compact` or both")),
                 };
             }
             _ => match value.map(str::trim) {
                 Some(value) => {
                     check_setting(name, value)?;
-                    self.ignored.insert(name.to_owned(), value.to_owned());
-                    if self.ignored.iter().map(|(name, value)| name.len() + value.len()).sum::<usize>()
-                        > IGNORED_BYTES_MAX
-                    {
-                        return Err(invalid(&format!(
-                            "settings of at most {IGNORED_BYTES_MAX} bytes in total"
-                        )));
-                    }
+                    self.others.insert(name.to_owned(), value.to_owned());
+                    check_size(name, self.others.iter().map(|(name, value)| name.len() + value.len()).sum())?;
                 }
-                None => drop(self.ignored.remove(name)),
+                None => drop(self.others.remove(name)),
             },
         }
         Ok(())
+    }
+
+    /// Adds comma-separated items to a list, or removes them.
+    ///
+    /// # Errors
+    /// Returns `InvalidConfig` if the setting is not a list, and fails like [`TopicConfig::set`].
+    pub(super) fn change_list(&mut self, name: &str, items: &str, is_append: bool) -> Result<()> {
+        if config_type(name) != ConfigType::List {
+            let text = format!("`{name:.100}` is not a list, so it can only be set or deleted");
+            return Err(KafkaError::new(ResponseError::InvalidConfig, text));
+        }
+
+        check_size(name, items.len())?;
+        let (current, _) = &self.describe_settings(TopicRetention::FOREVER)[name];
+        let mut list: Vec<_> = current.split(',').map(str::trim).filter(|it| !it.is_empty()).collect();
+        for item in items.split(',').map(str::trim) {
+            if !is_append {
+                list.retain(|it| *it != item);
+            } else if !list.contains(&item) {
+                list.push(item);
+            }
+        }
+        self.set(name, Some(&list.join(",")))
+    }
+
+    /// Returns the settings that apply to each batch.
+    pub(super) fn batch_rules(&self) -> BatchRules {
+        let timestamp_type = match self.others.get("message.timestamp.type") {
+            Some(name) if name == "LogAppendTime" => TimestampType::LogAppendTime,
+            _ => TimestampType::CreateTime,
+        };
+        let bytes_max = self.others.get("max.message.bytes").and_then(|it| it.parse().ok());
+        BatchRules { bytes_max, timestamp_type, requires_keys: self.policy != CleanupPolicy::Delete }
     }
 
     /// Returns the topic's own retention for these settings, given the retention of its rule.
@@ -196,17 +234,17 @@ impl TopicConfig {
             CleanupPolicy::Delete => ("delete", DEFAULT_SOURCE),
             CleanupPolicy::Compact => ("compact", TOPIC_SOURCE),
             CleanupPolicy::CompactAndDelete => ("compact,delete", TOPIC_SOURCE),
+            CleanupPolicy::DeleteAndCompact => ("delete,compact", TOPIC_SOURCE),
         };
         let own = [
             ("cleanup.policy", policy.to_owned(), policy_source),
             limit("retention.ms", self.retention_ms, inherited.age_limit_ms()),
             limit("retention.bytes", self.retention_bytes, inherited.size_limit_bytes()),
-            ("max.message.bytes", BATCH_BYTES_MAX.to_string(), DEFAULT_SOURCE),
-            ("message.timestamp.type", "CreateTime".to_owned(), DEFAULT_SOURCE),
         ];
-        let ignored = self.ignored.iter().map(|(name, value)| (name.as_str(), value.clone(), TOPIC_SOURCE));
+        let others = self.others.iter().map(|(name, value)| (name.as_str(), value.clone(), TOPIC_SOURCE));
         own.into_iter()
-            .chain(ignored)
+            .chain(defaults().map(|(name, value)| (name, value.to_owned(), DEFAULT_SOURCE)))
+            .chain(others)
             .map(|(name, value, source)| (name.to_owned(), (value, source)))
             .collect()
     }
@@ -220,12 +258,29 @@ pub(in crate::kafka) async fn delete_unused_configs(kv: &Kv) -> Result<(), KvErr
     let used: BTreeSet<_> = topics.iter().map(|topic| TOPIC_CONFIG.key(&topic.name)).collect();
     for item in stored {
         if !used.contains(&item.key) {
-            let key = KeyRange::One(item.key);
-            let unchanged = Compare::Modified(key.clone(), CompareOp::Equal, item.modified);
-            kv.transact(Transaction::new().when(unchanged).then(Op::delete(key))).await?;
+            delete_config_if_unchanged(kv, item.key, item.modified).await?;
         }
     }
     Ok(())
+}
+
+/// Deletes the key of a topic's settings if it still has this revision.
+pub(super) async fn delete_config_if_unchanged(
+    kv: &Kv,
+    key: Bytes,
+    revision: Revision,
+) -> Result<(), KvError> {
+    let key = KeyRange::One(key);
+    let unchanged = Compare::Modified(key.clone(), CompareOp::Equal, revision);
+    kv.transact(Transaction::new().when(unchanged).then(Op::delete(key))).await.map(drop)
+}
+
+fn check_size(name: &str, bytes: usize) -> Result<()> {
+    if bytes <= OTHERS_BYTES_MAX {
+        return Ok(());
+    }
+    let text = format!("{name} is too long: the settings of a topic have at most {OTHERS_BYTES_MAX} bytes");
+    Err(KafkaError::new(ResponseError::InvalidConfig, text))
 }
 
 fn to_setting(limit: u64) -> i64 {
@@ -246,7 +301,7 @@ mod tests {
         let kv = &client.kv();
         let mut config = TopicConfig::default();
         let name = "leader.replication.throttled.replicas";
-        assert!(config.clone().set(name, Some(&"x".repeat(IGNORED_BYTES_MAX))).is_err());
+        assert!(config.clone().set(name, Some(&"x".repeat(OTHERS_BYTES_MAX))).is_err());
         config.set(name, Some("*")).unwrap();
         for topic in ["deleted", "kept"] {
             let created = client.topics().create(topic, TopicRetention::Inherited).await.unwrap();

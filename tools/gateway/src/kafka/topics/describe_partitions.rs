@@ -21,8 +21,10 @@ pub(in crate::kafka) async fn describe_topic_partitions(
 ) -> Result<DescribeTopicPartitionsResponse, ProtocolError> {
     let wanted =
         request.topics.into_iter().map(|topic| MetadataRequestTopic::default().with_name(Some(topic.name)));
-    let lookup =
-        MetadataRequest::default().with_topics(Some(wanted.collect())).with_allow_auto_topic_creation(false);
+    let lookup = MetadataRequest::default()
+        .with_topics(Some(wanted.collect()))
+        .with_allow_auto_topic_creation(false)
+        .with_include_topic_authorized_operations(true);
     let mut topics = metadata(connection, lookup, METADATA_VERSION).await?.topics;
     let start = request.cursor.unwrap_or_default();
     topics.retain(|topic| topic.name.as_ref() >= Some(&start.topic_name));
@@ -42,6 +44,7 @@ pub(in crate::kafka) async fn describe_topic_partitions(
             response.topics.push(
                 DescribeTopicPartitionsResponseTopic::default()
                     .with_name(Some(name))
+                    .with_topic_authorized_operations(topic.topic_authorized_operations)
                     .with_topic_id(topic.topic_id)
                     .with_error_code(topic.error_code)
                     .with_partitions(topic.partitions.into_iter().map(describe_partition).collect()),

@@ -1,6 +1,6 @@
 //! `Metadata`: the gateways and the topics.
 
-use std::{collections::HashSet, convert::identity};
+use std::{collections::HashSet, convert::identity, num::NonZeroU32};
 
 use futures_util::future::join_all;
 use kafka_protocol::{
@@ -18,8 +18,9 @@ use sequor_client::{
 
 use super::{fetch_topic_by_id, fetch_visible_partitions, is_kafka_topic, topic_uuid};
 use crate::kafka::{
+    authorized_operations::{self, NOT_REQUESTED},
     connection::Connection,
-    error::Result,
+    error::{KafkaError, Result},
     gateways::{AdvertisedAddress, responsible_gateway},
     user::Permissions,
     wire::request::ProtocolError,
@@ -46,6 +47,17 @@ pub(in crate::kafka) async fn metadata(
         }
     };
 
+    for topic in topics.iter().flatten() {
+        let deleted = server.batch_rules.delete_if_outdated(&server.users.gateway_user.kv, topic).await;
+        deleted.map_err(|error| ProtocolError::Failed(error.to_string()))?;
+    }
+    let permissions =
+        if request.include_topic_authorized_operations || request.include_cluster_authorized_operations {
+            Some(connection.fetch_permissions().await.map_err(|error| ProtocolError::Failed(error.message))?)
+        } else {
+            None
+        };
+
     let live = server.gateways.subscribe().borrow().clone();
     let describe_topic = |topic: TopicInfo| {
         // With one leader for all partitions, one connection carries a producer's batches in order.
@@ -55,7 +67,10 @@ pub(in crate::kafka) async fn metadata(
                 MetadataResponsePartition::default().with_partition_index(index).with_leader_id(leader);
             partition.with_replica_nodes(vec![leader]).with_isr_nodes(vec![leader])
         });
+        let operations = permissions.as_ref().filter(|_| request.include_topic_authorized_operations);
+        let operations = operations.map(|it| authorized_operations::on_topic(it, &topic.name));
         MetadataResponseTopic::default()
+            .with_topic_authorized_operations(operations.unwrap_or(NOT_REQUESTED))
             .with_partitions(partitions.collect())
             .with_topic_id(topic_uuid(server.timeline_hash, topic.id))
             .with_name(Some(TopicName(topic.name.into())))
@@ -65,7 +80,11 @@ pub(in crate::kafka) async fn metadata(
         let broker = MetadataResponseBroker::default().with_node_id(address.broker_id());
         broker.with_host(address.host.clone().into()).with_port(address.port.into())
     };
+    let cluster_operations = permissions.as_ref().filter(|_| request.include_cluster_authorized_operations);
+    let cluster_operations =
+        cluster_operations.map(|it| authorized_operations::on_cluster(it, &connection.user));
     Ok(MetadataResponse::default()
+        .with_cluster_authorized_operations(cluster_operations.unwrap_or(NOT_REQUESTED))
         .with_cluster_id(Some(server.cluster_id().into()))
         .with_controller_id(server.gateways.own_address.broker_id())
         .with_brokers(live.iter().map(describe_broker).collect())
@@ -132,7 +151,20 @@ async fn find_or_create_topic(
     Ok(match client.topics().get(name).await? {
         Some(topic) => topic,
         None if may_create && is_allowed => {
-            match client.topics().create(name, TopicRetention::Inherited).await {
+            let created = match connection.server.default_partition_count {
+                NonZeroU32::MIN => client.topics().create(name, TopicRetention::Inherited).await,
+                count if permissions.allows_topic(TopicAccess::Manage, name) => {
+                    client.topics().create_partitioned(name, TopicRetention::Inherited, count).await
+                }
+                count => {
+                    let text = format!(
+                        "only the rule `manage topic:` creates a topic with several partitions automatically: run \
+                         `sequor topic create {name} --partitions {count}`"
+                    );
+                    return Err(KafkaError::new_logged(ResponseError::TopicAuthorizationFailed, text));
+                }
+            };
+            match created {
                 Ok(created) => created,
                 // Another client may have just created it with another retention.
                 Err(error) => client.topics().get(name).await?.ok_or(error)?,

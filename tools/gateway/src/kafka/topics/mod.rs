@@ -1,11 +1,13 @@
 //! Metadata and the administration of topics.
 
 pub(super) mod admin;
+pub(super) mod batch_rules;
 pub(super) mod config;
 pub(super) mod config_requests;
 pub(super) mod describe_partitions;
 pub(super) mod metadata;
 mod settings;
+mod topic_lock;
 
 use kafka_protocol::ResponseError;
 use sequor_client::{

@@ -64,7 +64,7 @@ impl AddedPartitions {
             let found = Self::decode(&item)?;
             added.revision = item.modified;
             // A transaction can end between the two reads.
-            if (found.producer, found.transaction_number) == (producer, transaction_number) {
+            if found.belong_to(&stored) {
                 added.hashes = found.hashes;
             }
         }
@@ -75,6 +75,11 @@ impl AddedPartitions {
     pub(super) async fn load(kv: &Kv, id: &TransactionalId) -> Result<Option<(Self, Revision)>> {
         let Some(item) = kv.get(id.partitions_key()).await? else { return Ok(None) };
         Ok(Some((Self::decode(&item)?, item.created)))
+    }
+
+    /// Returns whether these are the partitions of a state's open transaction.
+    pub(super) fn belong_to(&self, stored: &StoredState) -> bool {
+        (self.producer, self.transaction_number) == (stored.state.producer, stored.state.transaction_number)
     }
 
     pub(super) fn contains(&self, partition: &str) -> bool {

@@ -21,6 +21,7 @@ use super::{
     transactional_id::TransactionalId,
 };
 use crate::kafka::{
+    concurrency::map_concurrently,
     connection::Connection,
     error::{ErrorFields as _, Result},
     gateways::responsible_gateway,
@@ -152,15 +153,15 @@ pub(in crate::kafka) async fn describe_producers(
     connection: &Connection,
     request: DescribeProducersRequest,
 ) -> DescribeProducersResponse {
-    let open = fetch_open_producers(connection).await;
-    let permissions = connection.fetch_permissions().await;
+    let open = &fetch_open_producers(connection).await;
+    let permissions = &connection.fetch_permissions().await;
     let mut topics = Vec::new();
     for topic in request.topics {
-        let mut partitions = Vec::new();
-        for index in topic.partition_indexes {
+        let topic_name = &topic.name;
+        let describe_partition = |index| async move {
             let producers = async {
-                permissions.as_ref().map_err(Clone::clone)?.require_describe(&topic.name)?;
-                let name = partition_name(&topic.name, index)?;
+                permissions.as_ref().map_err(Clone::clone)?.require_describe(topic_name)?;
+                let name = partition_name(topic_name, index)?;
                 let mut producers =
                     open.as_ref().map_err(Clone::clone)?.get(&name).cloned().unwrap_or_default();
                 let end = fetch_topic_bounds(&connection.user.client, &name).await?.end;
@@ -168,14 +169,13 @@ pub(in crate::kafka) async fn describe_producers(
                 Ok(producers)
             };
             let producers: Result<Vec<_>> = producers.await;
-            partitions.push(
-                PartitionResponse::default()
-                    .with_partition_index(index)
-                    .with_error_code(producers.error_code())
-                    .with_error_message(producers.error_message())
-                    .with_active_producers(producers.unwrap_or_default()),
-            );
-        }
+            PartitionResponse::default()
+                .with_partition_index(index)
+                .with_error_code(producers.error_code())
+                .with_error_message(producers.error_message())
+                .with_active_producers(producers.unwrap_or_default())
+        };
+        let partitions = map_concurrently(topic.partition_indexes, describe_partition).await;
         topics.push(TopicResponse::default().with_name(topic.name).with_partitions(partitions));
     }
     DescribeProducersResponse::default().with_topics(topics)

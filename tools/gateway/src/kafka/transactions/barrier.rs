@@ -6,6 +6,9 @@
 //!
 //! The leader of a Streams group also sends it, to compute an assignment. The members do not commit until they have
 //! that assignment, so the request does not wait for their transactions.
+//!
+//! A retry waits for the transactions that are open at the retry. It cannot be told from the request of a later
+//! takeover, because Streams sends all of them on one connection.
 
 use std::{collections::BTreeSet, time::Duration};
 

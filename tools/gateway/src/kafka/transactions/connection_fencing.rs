@@ -72,10 +72,15 @@ pub(super) enum FencedRequest {
 }
 
 impl FencedRequest {
+    /// Returns the key of this request's receipt. The commits and aborts of a busy producer must not starve its
+    /// successor, so the receipt for `InitProducerId` is valid until another producer starts.
+    fn receipt_key(self, stored: &StoredState) -> (ProducerEpoch, Self) {
+        (if self == Self::InitProducerId { stored.state.first_epoch } else { stored.state.producer }, self)
+    }
+
     /// Returns a number that changes before this request can be outdated.
     fn state_version(self, stored: &StoredState) -> u64 {
         match self {
-            // A receipt is only valid in its epoch. The commits of a busy producer must not starve its successor.
             Self::InitProducerId => 0,
             // Later offsets of the same transaction already outdate the request.
             Self::OffsetCommit => stored.revision.0,
@@ -115,7 +120,7 @@ impl ConnectionFence {
             receipts.clear();
         }
         let new = Receipt { kind, state_version: request.state_version(stored), issued_at: Instant::now() };
-        let receipt = receipts.entry((stored.state.producer, request)).or_insert(new);
+        let receipt = receipts.entry(request.receipt_key(stored)).or_insert(new);
         if receipt.state_version != new.state_version {
             *receipt = new;
         } else if kind == ReceiptKind::TransactionBegun {
@@ -131,7 +136,7 @@ impl ConnectionFence {
         received_at: Instant,
     ) -> Option<ReceiptKind> {
         let found = requests.iter().find_map(|request| {
-            let receipt = *self.receipts().get(&(stored.state.producer, *request))?;
+            let receipt = *self.receipts().get(&request.receipt_key(stored))?;
             let is_valid =
                 receipt.state_version == request.state_version(stored) && receipt.issued_at < received_at;
             is_valid.then_some(receipt.kind)

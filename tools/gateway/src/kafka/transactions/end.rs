@@ -1,6 +1,11 @@
 //! `EndTxn`: one log entry commits or aborts the records and the offsets, and stores the outcome.
 //!
 //! If the outcome of that entry is unknown, the client gets `COORDINATOR_NOT_AVAILABLE`, and its retry finds out.
+//!
+//! After an abort, the first batch of each other connection needs a retry (`connection_fencing.rs`). librdkafka retries
+//! no batch while it aborts, but waits for its timeout. So it gets `UNKNOWN_PRODUCER_ID` for a successful abort. It
+//! then asks for the next epoch (KIP-360) and reports success. That epoch fences its delayed requests without a retry.
+//! Other clients would fail at this code. The guarantees do not depend on how a client names itself.
 
 use kafka_protocol::{
     ResponseError,
@@ -11,14 +16,15 @@ use sequor_injected_bugs::inject_bug;
 
 use super::{
     ATTEMPTS_MAX,
+    added_partitions::AddedPartitions,
     connection_fencing::{CurrentConnections, FencedRequest, ReceiptKind},
     contention_error, coordinator_error_code,
     state::{Outcome, ProducerEpoch, StoredState},
     transactional_id::TransactionalId,
 };
 use crate::kafka::{
-    connection::Connection, error::Result, groups::pending_offsets::PendingOffsets,
-    wire::request::RequestHeader,
+    client_software::ClientSoftware, connection::Connection, error::Result,
+    groups::pending_offsets::PendingOffsets, wire::request::RequestHeader,
 };
 
 pub(in crate::kafka) async fn end_txn(
@@ -34,7 +40,12 @@ pub(in crate::kafka) async fn end_txn(
         }
         Err(contention_error())
     };
-    EndTxnResponse::default().with_error_code(coordinator_error_code(&ended.await, header.version >= 2))
+    let mut ended = ended.await;
+    let needs_new_epoch = connection.software.get().is_some_and(ClientSoftware::is_librdkafka_2_or_later);
+    if ended.is_ok() && !request.committed && needs_new_epoch {
+        ended = Err(ResponseError::UnknownProducerId.into());
+    }
+    EndTxnResponse::default().with_error_code(coordinator_error_code(&ended, header.version >= 2))
 }
 
 /// Returns `false` if another request has changed the transaction in the meantime.
@@ -52,13 +63,15 @@ async fn try_end(connection: &Connection, request: &EndTxnRequest, header: &Requ
 
     let is_same_transaction = id.same_transaction_compare(staged.as_ref());
     // Unless a transaction is known to be open, the request may be about the previous one.
-    let is_open = staged.is_some() || receipt == ReceiptKind::TransactionBegun;
+    let is_open = staged.is_some()
+        || receipt == ReceiptKind::TransactionBegun
+        || AddedPartitions::load(kv, &id).await?.is_some_and(|(added, _)| added.belong_to(&stored));
     if !is_open && request.committed != (stored.state.last_outcome == Some(Outcome::Committed)) {
         if receipt == ReceiptKind::PreviousTransactionEnded {
             return Err(ResponseError::InvalidTxnState.into());
         }
         // The client may also have begun an empty transaction before it reconnected. Programs recover from fencing.
-        stored.try_fence(kv, is_same_transaction).await?;
+        stored.try_fence(kv, is_same_transaction, "its `EndTxn` may be for the previous transaction").await?;
         return Ok(false);
     }
 
@@ -82,6 +95,9 @@ async fn try_end(connection: &Connection, request: &EndTxnRequest, header: &Requ
 
     let has_ended = stored.try_store(kv, writes.when(is_same_transaction)).await?;
     if has_ended {
+        if is_open {
+            stored.report_end();
+        }
         fence.issue_receipt(&stored, FencedRequest::EndTxn, ReceiptKind::PreviousTransactionEnded);
     }
     Ok(has_ended)

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use futures_util::future::try_join_all;
-use sequor_client::{Kv, KvError, RangeQuery, TransactionInfo};
+use sequor_client::{Kv, KvError, RangeQuery, Rejection, TransactionInfo};
 
 use super::{state::StoredState, transactional_id::TransactionalId};
 use crate::kafka::{stored::TRANSACTION_STATE, sweeper::skip_if_rejected};
@@ -36,7 +36,10 @@ pub(in crate::kafka) async fn abort_timed_out(kv: &Kv) -> Result<(), KvError> {
 async fn abort(kv: &Kv, transaction: &TransactionInfo) -> Result<(), KvError> {
     let Some(id) = TransactionalId::from_owner(&transaction.owner) else { return Ok(()) };
     let Some(stored) = StoredState::load_if_decodable(kv, &id).await? else { return Ok(()) };
-    let fenced = stored.try_fence(kv, id.same_transaction_compare(Some(transaction))).await;
+    let reason = transaction
+        .failure
+        .map_or_else(|| "it has timed out".to_owned(), |it| Rejection::from(it).to_string());
+    let fenced = stored.try_fence(kv, id.same_transaction_compare(Some(transaction)), &reason).await;
     skip_if_rejected(id.as_str(), fenced).map(drop)
 }
 

@@ -81,6 +81,7 @@ async fn start_epoch(
             Some(ProducerEpoch { id, epoch: epoch @ ..EPOCH_MAX }) => ProducerEpoch { id, epoch: epoch + 1 },
             _ => new_producer(connection),
         };
+        let first_epoch = current.filter(|_| supplied.is_some()).map_or(producer, |it| it.first_epoch);
 
         let empty = TransactionState::default();
         let mut stored = stored.unwrap_or_else(|| StoredState {
@@ -102,9 +103,18 @@ async fn start_epoch(
             }
             abort = abort.when(id.same_transaction_compare(staged.as_ref()));
         }
-        stored.state =
-            TransactionState { producer, previous_producer: supplied, timeline_hash, timeout_ms, ..empty };
+        stored.state = TransactionState {
+            producer,
+            previous_producer: supplied,
+            first_epoch,
+            timeline_hash,
+            timeout_ms,
+            ..empty
+        };
         if stored.try_store(kv, abort).await? {
+            if staged.is_some() {
+                stored.report_fencing("a producer has asked for the next epoch of this id");
+            }
             return Ok(producer);
         }
     }

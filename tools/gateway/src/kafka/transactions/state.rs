@@ -14,6 +14,7 @@ use crate::kafka::{
     connection::Connection,
     error::{KafkaError, Result},
     groups::{group_id::GroupId, linked_member::LinkedMember},
+    metrics::METRICS,
     stored::TRANSACTION_STATE,
 };
 
@@ -45,6 +46,8 @@ pub(in crate::kafka) struct TransactionState {
     pub(in crate::kafka) producer: ProducerEpoch,
     /// What the producer had when it asked for this epoch. It identifies a retry of that request.
     pub(super) previous_producer: Option<ProducerEpoch>,
+    /// The epoch with which the current producer has started. It stays when that producer asks for further epochs.
+    pub(super) first_epoch: ProducerEpoch,
     /// The timeline in which the epoch started. A restored cluster may lack acknowledged batches of an older one.
     pub(super) timeline_hash: u64,
     pub(in crate::kafka) timeout_ms: u64,
@@ -147,10 +150,34 @@ impl StoredState {
             .fold(Transaction::new().then(Op::Staged(self.id.owner(), action)), Transaction::then)
     }
 
-    /// Aborts the open transaction and fences its producer, if the state is unchanged and `condition` holds.
-    pub(in crate::kafka) async fn try_fence(mut self, kv: &Kv, condition: Compare) -> Result<bool, KvError> {
+    /// Aborts the open transaction and fences its producer, if the state is unchanged and `condition` holds. Logs the
+    /// reason.
+    pub(in crate::kafka) async fn try_fence(
+        mut self,
+        kv: &Kv,
+        condition: Compare,
+        reason: &str,
+    ) -> Result<bool, KvError> {
         let writes = self.end_transaction(Outcome::Fenced, false);
-        self.try_store(kv, writes.when(condition)).await
+        let is_fenced = self.try_store(kv, writes.when(condition)).await?;
+        if is_fenced {
+            self.report_fencing(reason);
+        }
+        Ok(is_fenced)
+    }
+
+    /// Records in the metrics and the log that a gateway has aborted the open transaction.
+    pub(super) fn report_fencing(&self, reason: &str) {
+        METRICS.record_transaction("fenced");
+        tracing::warn!(id = self.id.as_str(), reason, "aborted a Kafka transaction and fenced its producer");
+    }
+
+    /// Records in the metrics and the log that the producer has ended a transaction.
+    pub(super) fn report_end(&self) {
+        let outcome =
+            if self.state.last_outcome == Some(Outcome::Committed) { "committed" } else { "aborted" };
+        METRICS.record_transaction(outcome);
+        tracing::debug!("{} has {outcome} a transaction", self.id.as_str());
     }
 
     /// Stores the state atomically with other writes. Returns `false` if the key has changed, or if one of their
@@ -187,6 +214,7 @@ impl TransactionState {
         Self {
             producer: ProducerEpoch { id: 9, epoch: 2 },
             previous_producer: Some(ProducerEpoch { id: 9, epoch: 1 }),
+            first_epoch: ProducerEpoch { id: 9, epoch: 1 },
             timeline_hash: 7,
             timeout_ms: 60_000,
             updated_ms: 1000,

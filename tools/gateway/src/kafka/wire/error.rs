@@ -10,17 +10,20 @@ pub(in crate::kafka) type Result<T, E = KafkaError> = std::result::Result<T, E>;
 pub(in crate::kafka) struct KafkaError {
     pub(in crate::kafka) code: ResponseError,
     pub(in crate::kafka) message: String,
+    /// The positions of the records for which a batch is rejected, if the error names any (KIP-467).
+    pub(in crate::kafka) record_indexes: Vec<i32>,
 }
 
 impl KafkaError {
     pub(in crate::kafka) fn new(code: ResponseError, message: impl Into<String>) -> Self {
-        Self { code, message: message.into() }
+        Self { code, message: message.into(), record_indexes: Vec::new() }
     }
 
     /// Like [`KafkaError::new`], but also logs the explanation.
     pub(in crate::kafka) fn new_logged(code: ResponseError, message: impl Into<String>) -> Self {
         let error = Self::new(code, message);
-        tracing::warn!("rejected a Kafka request: {}", error.message.replace(char::is_control, " "));
+        // The log limits repeats by their message, so the client's input is a field.
+        tracing::warn!(reason = error.message, "rejected a Kafka request");
         error
     }
 

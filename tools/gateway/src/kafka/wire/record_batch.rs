@@ -41,10 +41,13 @@ pub(super) const CRC_END: usize = 21;
 const PRODUCER_ID_OFFSET: usize = 43;
 pub(super) const MAGIC: u8 = 2;
 const CODEC_MASK: i16 = 0x07;
+pub(super) const LOG_APPEND_TIME_FLAG: i16 = 0x08;
 const TRANSACTIONAL_FLAG: i16 = 0x10;
 const CONTROL_FLAG: i16 = 0x20;
 /// An uncompressed batch of this many bytes is compressed too. That costs less than replicating and syncing it whole.
 const COMPRESSION_BYTES_MIN: usize = 64 << 10;
+/// Maximum number of records that the error of a batch names.
+const RECORD_ERRORS_MAX: usize = 16;
 /// Maximum size of the decompressed records in bytes. Kafka's encoding of a record can be larger than sequor's.
 const RECORDS_BYTES_MAX: usize = DECOMPRESSED_BYTES_MAX + BATCH_BYTES_MAX;
 
@@ -57,10 +60,30 @@ pub(in crate::kafka) struct ProducerSequence {
     pub(in crate::kafka) is_transactional: bool,
 }
 
+/// The values of `message.timestamp.type` (KIP-32).
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(in crate::kafka) enum TimestampType {
+    #[default]
+    CreateTime,
+    /// The gateway replaces the timestamps. The digest of a batch omits them, so a retry is still deduplicated.
+    LogAppendTime,
+}
+
+/// The settings of a topic that apply to each batch.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(in crate::kafka) struct BatchRules {
+    /// `max.message.bytes`: the maximum size of a batch as the client has sent it.
+    pub(in crate::kafka) bytes_max: Option<usize>,
+    pub(in crate::kafka) timestamp_type: TimestampType,
+    /// Whether `cleanup.policy` includes `compact`.
+    pub(in crate::kafka) requires_keys: bool,
+}
+
 pub(super) fn too_large_error() -> KafkaError {
     let text = format!(
-        "a batch is limited to {BATCH_RECORDS_MAX} records, {BATCH_BYTES_MAX} bytes as stored, and \
-         {DECOMPRESSED_BYTES_MAX} bytes after decompression: send smaller batches"
+        "a batch has at most {BATCH_RECORDS_MAX} records and {BATCH_BYTES_MAX} bytes, whatever max.message.bytes is. \
+         If the producer compresses it, it may expand to {DECOMPRESSED_BYTES_MAX} bytes, but no record beyond \
+         {BATCH_BYTES_MAX}: send smaller batches or records"
     );
     KafkaError::new(ResponseError::MessageTooLarge, text)
 }
@@ -83,10 +106,19 @@ pub(in crate::kafka) fn peek_producer_sequence(batch: &[u8]) -> Option<ProducerS
 /// yet. If the client has used any codec, or if the batch is large, the result is compressed with Zstandard.
 ///
 /// # Errors
-/// Returns `CorruptMessage` for a wrong checksum, `MessageTooLarge` if the records do not fit into one of sequor's
-/// batches, `InvalidTimestamp` for a record from the future, and `InvalidRecord` for any other invalid batch.
-pub(in crate::kafka) fn decode(mut batch: Bytes, topic: Arc<str>, now_ms: i64) -> Result<Batch> {
+/// Returns `CorruptMessage` for a wrong checksum, `MessageTooLarge` if the batch exceeds the limit of `rules` or
+/// sequor's, `InvalidTimestamp` for a record from the future, and `InvalidRecord` for any other invalid batch.
+pub(in crate::kafka) fn decode(
+    mut batch: Bytes,
+    topic: Arc<str>,
+    rules: BatchRules,
+    now_ms: i64,
+) -> Result<Batch> {
     let total_bytes = batch.len();
+    if let Some(limit) = rules.bytes_max.filter(|limit| total_bytes > *limit) {
+        let text = format!("the batch has {total_bytes} bytes, and the topic's max.message.bytes is {limit}");
+        return Err(KafkaError::new(ResponseError::MessageTooLarge, text));
+    }
     if total_bytes < HEADER_BYTES || batch[16] != MAGIC {
         return Err(invalid_batch_error("expected a record batch in message format 2"));
     }
@@ -138,6 +170,7 @@ pub(in crate::kafka) fn decode(mut batch: Bytes, topic: Arc<str>, now_ms: i64) -
     let mut builder = builder.with_topic(Some(topic));
     builder.reserve(expected_bytes);
     let mut rest = &records[..];
+    let mut without_key = Vec::new();
     for index in 0..count {
         let malformed = || invalid_batch_error(format!("record {index} is malformed"));
         let body = take_nullable_bytes(&mut rest).flatten().ok_or_else(malformed)?;
@@ -146,7 +179,13 @@ pub(in crate::kafka) fn decode(mut batch: Bytes, topic: Arc<str>, now_ms: i64) -
             return Err(too_large_error());
         }
         let record = parse_record(body).ok_or_else(malformed)?;
-        let timestamp = base_timestamp.wrapping_add(record.timestamp_delta);
+        if rules.requires_keys && record.key.is_none() && without_key.len() < RECORD_ERRORS_MAX {
+            without_key.push(index);
+        }
+        let timestamp = match rules.timestamp_type {
+            TimestampType::CreateTime => base_timestamp.wrapping_add(record.timestamp_delta),
+            TimestampType::LogAppendTime => now_ms,
+        };
         if timestamp > now_ms + TIMESTAMP_AHEAD_MS_MAX {
             let text =
                 format!("the timestamp {timestamp} of record {index} is more than an hour in the future");
@@ -158,6 +197,10 @@ pub(in crate::kafka) fn decode(mut batch: Bytes, topic: Arc<str>, now_ms: i64) -
 
     if !rest.is_empty() {
         return Err(invalid_batch_error("the batch has more records than its header says"));
+    }
+    if !without_key.is_empty() {
+        let error = invalid_batch_error("each record of a compacted topic needs a key");
+        return Err(KafkaError { record_indexes: without_key, ..error });
     }
     Batch::parse_trusted(builder.seal(ProducerId(0), Epoch(0), Sequence(0))).map_err(|_| too_large_error())
 }
@@ -246,7 +289,8 @@ mod tests {
     }
 
     fn from_kafka(batch: Vec<u8>) -> Result<Vec<Record>, ResponseError> {
-        let stored = decode(batch.into(), "t".into(), 0).map_err(|error| error.code)?;
+        let stored =
+            decode(batch.into(), "t".into(), BatchRules::default(), 0).map_err(|error| error.code)?;
         let stored = stored.decompressed().unwrap();
         Ok(stored.records().map(|record| Record { topic: None, ..record.unwrap() }).collect())
     }

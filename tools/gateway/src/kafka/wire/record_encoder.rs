@@ -6,13 +6,14 @@ use bytes::{BufMut as _, Bytes};
 use prost::encoding::encoded_len_varint;
 use sequor_client::{Offset, RecordRef, protocol::limits::BATCH_RECORDS_MAX};
 
-use super::record_batch::{CRC_END, HEADER_BYTES, LENGTH_END, MAGIC};
+use super::record_batch::{CRC_END, HEADER_BYTES, LENGTH_END, LOG_APPEND_TIME_FLAG, MAGIC, TimestampType};
 
 /// Builds the uncompressed batches of one partition.
 #[derive(Debug, Default)]
 pub(in crate::kafka) struct RecordEncoder {
     bytes: Vec<u8>,
     open_batch: Option<OpenBatch>,
+    timestamp_type: TimestampType,
 }
 
 /// The last batch, whose header is not written yet.
@@ -38,6 +39,10 @@ impl OpenBatch {
 }
 
 impl RecordEncoder {
+    pub(in crate::kafka) fn new(timestamp_type: TimestampType) -> Self {
+        Self { timestamp_type, ..Self::default() }
+    }
+
     /// Returns the size of the batches in bytes.
     pub(in crate::kafka) fn len_bytes(&self) -> usize {
         self.bytes.len()
@@ -76,7 +81,12 @@ impl RecordEncoder {
 
     fn push(&mut self, offset: Offset, record: &RecordRef<'_>) {
         let timestamp = record.timestamp;
-        if !self.open_batch.is_some_and(|batch| batch.can_hold_record(offset, timestamp)) {
+        // With `LogAppendTime`, clients give all records of a batch its highest timestamp.
+        let can_hold = |batch: OpenBatch| {
+            batch.can_hold_record(offset, timestamp)
+                && (self.timestamp_type == TimestampType::CreateTime || timestamp == batch.base_timestamp)
+        };
+        if !self.open_batch.is_some_and(can_hold) {
             self.close_batch();
         }
 
@@ -105,7 +115,11 @@ impl RecordEncoder {
 
         let batch = &mut self.bytes[header_position..];
         let mut covered = &mut batch[CRC_END..];
-        covered.put_i16(0);
+        covered.put_i16(if self.timestamp_type == TimestampType::LogAppendTime {
+            LOG_APPEND_TIME_FLAG
+        } else {
+            0
+        });
         covered.put_u32(record_count - 1);
         covered.put_i64(base_timestamp);
         covered.put_i64(max_timestamp);

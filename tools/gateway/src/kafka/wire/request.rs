@@ -29,6 +29,14 @@ macro_rules! apis {
 
         const VERSIONS: &[(ApiKey, i16, i16)] = &[$((ApiKey::$api, $min, $max)),*];
 
+        /// Returns the name of a supported API.
+        pub(in crate::kafka) fn api_name(api: ApiKey) -> &'static str {
+            match api {
+                $(ApiKey::$api => stringify!($api),)*
+                _ => "unsupported",
+            }
+        }
+
         fn request_layout(api: ApiKey, version: i16) -> Option<&'static Field> {
             match (api, version) {
                 $((ApiKey::$api, $min..=$max) => Some(const { &Struct(&$layout) }),)*
@@ -158,6 +166,7 @@ pub(in crate::kafka) enum ProtocolError {
 /// The header of a request.
 #[derive(Debug)]
 pub(in crate::kafka) struct RequestHeader {
+    pub(in crate::kafka) api: ApiKey,
     pub(in crate::kafka) version: i16,
     correlation_id: i32,
     pub(in crate::kafka) client_id: String,
@@ -194,9 +203,9 @@ pub(in crate::kafka) fn decode(mut frame: Bytes) -> Result<(RequestHeader, Optio
     let correlation_id = frame.get_i32();
     let client_id_bytes = usize::try_from(frame.get_i16()).unwrap_or(0);
     let client_id = String::from_utf8_lossy(&frame.split_to(client_id_bytes)).into_owned();
-    let header = RequestHeader { version, correlation_id, client_id, received_at: Instant::now() };
     let unsupported = || ProtocolError::Unsupported { key, version };
     let api = ApiKey::try_from(key).map_err(|()| unsupported())?;
+    let header = RequestHeader { api, version, correlation_id, client_id, received_at: Instant::now() };
     let layout = match request_layout(api, version) {
         Some(layout) => layout,
         None if api == ApiKey::ApiVersions => return Ok((RequestHeader { version: 0, ..header }, None)),
