@@ -99,17 +99,17 @@ fn checker_finds_every_injected_bug() {
 
     // The search starts at the seed that last found the bug.
     for (bug, workload, first_seed, expected) in [
-        (Bug::InitWithoutReceipt, Writers, 0, "FENCED"),
-        (Bug::AddPartitionsWithoutReceipt, Writers, 1, "LATE BATCH"),
+        (Bug::InitWithoutReceipt, Writers, 1, "FENCED"),
+        (Bug::AddPartitionsWithoutReceipt, Writers, 22, "LATE BATCH"),
         (Bug::EndTxnWithoutReceipt, Writers, 0, "UNEXPECTED ERROR"),
         (Bug::OffsetCommitWithoutReceipt, Writers, 3, "WRONG OFFSET"),
-        (Bug::BatchWithoutReceipt, Writers, 8, "NOT ATOMIC"),
+        (Bug::BatchWithoutReceipt, Writers, 15, "NOT ATOMIC"),
         (Bug::BatchWithoutPartition, Writers, 0, "LATE BATCH"),
         (Bug::PendingOffsetRewinds, Writers, 0, "WRONG OFFSET"),
         (Bug::BarrierIgnoresTransactions, Writers, 0, "INCOMPLETE RESTORE"),
-        (Bug::HandoverIgnoresTransactions, Processors, 0, "WRONG RESULT"),
+        (Bug::HandoverIgnoresTransactions, Processors, 2, "WRONG RESULT"),
         (Bug::DisconnectEvictsMember, Processors, 0, "EVICTED"),
-        (Bug::AdoptionNotStored, Processors, 0, "EVICTED"),
+        (Bug::AdoptionNotStored, Processors, 4, "EVICTED"),
     ] {
         bug.activate_on_this_thread();
         let is_found = |seed| run(workload, seed).is_err_and(|violation| violation.starts_with(expected));
