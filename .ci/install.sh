@@ -30,6 +30,9 @@ if [ "${1:-}" = --all ]; then
     # The test on real file systems.
     packages+=([e2fsprogs]=/sbin/mkfs.ext4 [xfsprogs]=/sbin/mkfs.xfs [btrfs-progs]=/sbin/mkfs.btrfs)
     packages+=([fuse3]=/bin/fusermount3 [eatmydata]=/usr/bin/eatmydata)
+    # The tests of librdkafka.
+    packages+=([g++]=/usr/bin/g++ [make]=/usr/bin/make [zlib1g-dev]=/usr/include/zlib.h)
+    packages+=([libssl-dev]=/usr/include/openssl/ssl.h)
     # Flyway and Debezium.
     command -v mvn > /dev/null || packages+=([maven]=/usr/bin/mvn [default-jdk-headless]=/usr/bin/javac)
 fi
