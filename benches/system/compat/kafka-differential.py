@@ -9,14 +9,13 @@ A run consists of episodes, each with its own topics and group. An episode ends 
 in different states. Fails on a difference that is not in KNOWN, or whose row is not in docs/kafka-reference.md.
 Needs Java 17, Maven and python3-venv.
 """
-import collections, contextlib, functools, itertools, random, re, select, sys, time, uuid, zipfile
+import collections, contextlib, itertools, random, re, select, sys, time, uuid
 
 from harness import REPOSITORY, TIMEOUT_S, Cluster, argument_parser, scratch_directory, wait_for
-from harness.kafka.install import JARS, install_kafka, install_packages
+from harness.kafka.messages import decode_response, encode_request, install_codecs, message, partitions_of
 from harness.kafka.programs import SMALL_JVM, start_kafka
 from harness.ports import connect
 
-PACKAGES = ["kafka-python==3.0.13", "python-snappy==0.7.3", "lz4==4.4.5", "zstandard==0.26.0"]
 # One node, without the delays and the background work that would make its responses depend on timing.
 SETTINGS = """log.cleaner.enable=false group.consumer.assignment.interval.ms=0
 group.consumer.assignor.offload.enable=false log.initial.task.delay.ms=86400000 log.index.size.max.bytes=65536"""
@@ -52,16 +51,18 @@ KNOWN = {
     "`Metadata` that creates a topic": [("Metadata", "creates", ERROR, "3", "0")],
     "default retention": [("DescribeConfigs CreateTopics", "", r"\['retention.ms'\].value", "604800000", "-1")],
     "the source of a setting": [("DescribeConfigs CreateTopics", "", "config_source", "1|5", "1|5")],
-    "other settings of a topic": [
-        ("DescribeConfigs", "", "config_type", ANY, "0"), ("CreateTopics", "", r"configs\..*", ANY, "None"),
-        ("CreateTopics", "", r"\['max.message.bytes'\].value", "1048588", "1114112")],
+    "`max.message.bytes`": [("CreateTopics", "", r"\['max.message.bytes'\].value", "1048588", "1114112")],
+    "`max.decompressed.message.bytes`": [
+        ("CreateTopics", "", r"\['max.decompressed.message.bytes'\].value", "2147483639", "1114112")],
+    # Kafka's controller sets the first default, and `SETTINGS` the second.
+    "settings of a broker": [("CreateTopics", "", r"\['min.insync.replicas'\].config_source", "3", "5"),
+                             ("CreateTopics", "", r"\['segment.index.bytes'\]\..*", "4|65536", ANY)],
     "a `DeleteTopics` response": [("DeleteTopics", "", "topic_id", ANY, "None")],
     "a request with several errors": [
         ("Produce", "", ERROR, "3", "10|21|32|45|87"), ("OffsetCommit", "", ERROR, "[1-9].*", "12"),
         ("Produce", "late start", ERROR, "3", "59"),
         ("CreateTopics IncrementalAlterConfigs AlterConfigs", "wrong value", ERROR, "40", "3|17|37|38"),
         ("CreateTopics IncrementalAlterConfigs AlterConfigs", "odd name", ERROR, "17", "37|38|40")],
-    "a first `JoinGroup`": [("JoinGroup", "first join", ERROR, "79", "0")],
     "a commit for a partition that another member owns": [("OffsetCommit", "other owner", ERROR, "0", "22|113")],
     "a commit of a negative offset": [("OffsetFetch", "negative", "name|partitions.*", ANY, "None|-1|")],
     "a group without members and offsets": [
@@ -88,26 +89,9 @@ class EndOfEpisode(Exception):
 
 
 def install():
-    install_kafka()
-    packages = install_packages(*PACKAGES)
-    if not (packages / "common").exists():
-        # kafka-python generates its codecs from Kafka's schemas, but does not ship all of them.
-        with zipfile.ZipFile(*JARS.glob("kafka-clients-*.jar")) as jar:
-            jar.extractall(packages, [name for name in jar.namelist() if name.startswith("common/message/")])
+    install_codecs()
     global kafka
-    import kafka.protocol.api_message, kafka.protocol.consumer, kafka.record.default_records
-
-
-@functools.cache
-def message(name):
-    base = kafka.protocol.api_message.ApiMessage
-    return type(base)(name, (base,), {}, load_json="common.message")
-
-
-def build(kind, fields):
-    """Converts nested dictionaries to kafka-python's classes."""
-    return kind(**{name: [build(kind.fields[name].data_class, it) for it in value]
-                   if value and kind.fields[name].is_struct_array() else value for name, value in fields.items()})
+    import kafka.protocol.consumer, kafka.record.default_records
 
 
 def flatten(value, names={}, path=""):
@@ -126,10 +110,6 @@ def without_topic_ids(_server, response):
     return dict(topics=[it | dict(topic_id=None) for it in response["topics"]])
 
 
-def partitions_of(topic, indexes, **fields):
-    return [dict(name=topic, partitions=[dict(partition_index=index, **fields) for index in indexes])]
-
-
 def decode_records(data, start):
     for batch in kafka.record.MemoryRecords(bytes(data or b"")):
         assert batch.validate_crc()
@@ -146,16 +126,13 @@ class Server:
         self.ids, self.epochs, self.owned = {}, collections.defaultdict(int), collections.defaultdict(list)
 
     def send(self, api, version, via=None, **fields):
-        request = build(message(f"{api}Request"), fields)
-        request.API_VERSION = version
-        request.with_header(client_id="differential")
-        self.sockets[via].sendall(request.encode(header=True, framed=True))
+        self.sockets[via].sendall(encode_request(api, version, fields))
 
     def receive(self, api, version, via=None):
         with self.sockets[via].makefile("rb") as file:
             frame = file.read(int.from_bytes(file.read(4), "big"))
         assert frame, f"a server has closed the connection after {api} v{version}"
-        return message(f"{api}Response").decode(frame, version=version, header=True).to_dict(json=False)
+        return decode_response(api, version, frame)
 
     def call(self, api, version, via=None, **fields):
         self.send(api, version, via, **fields)
@@ -247,7 +224,7 @@ class Episode:
             self.run.unknown[kind] += 1
             if self.run.unknown[kind] == 1:
                 print("DIFFERENCE after", *self.history[-3:], *unknown[:6], sep="\n  ", flush=True)
-        changes_nothing = {"Fetch", "Metadata", "DescribeConfigs", "other records", "old retry", "first join"}
+        changes_nothing = {"Fetch", "Metadata", "DescribeConfigs", "other records", "old retry"}
         if any("0" in pair for pair in errors.values()) and not changes_nothing & {api, *facts}:
             raise EndOfEpisode
         return all(pair[0] == "0" for pair in errors.values())
@@ -498,9 +475,10 @@ class ClassicGroup(Episode):
                       group_instance_id=instance, protocol_type="consumer",
                       protocols=[dict(name="range", metadata=metadata)])
         if name not in self.kafka.ids and version >= 4 and not instance:
-            response = self.kafka.call("JoinGroup", version, name, **fields)
-            self.compare("JoinGroup", version, fields, [response, {ERROR: 0}], ["first join"])
-            self.kafka.ids[name] = response["member_id"]
+            responses = [server.call("JoinGroup", version, name, **fields) for server in self.servers]
+            for server, response in zip(self.servers, responses):
+                server.ids[name] = response["member_id"]
+            self.compare("JoinGroup", version, fields, [{ERROR: response[ERROR]} for response in responses])
         for server in self.servers:
             server.send("JoinGroup", version, name, member_id=server.ids.get(name, ""), **fields)
             wait_for("a join", lambda: select.select([server.sockets[name]], [], [], 0)[0] or self.is_joining(server))
