@@ -235,6 +235,17 @@ etcd-programs: build
 kafka-transactions *clients: build
     benches/system/compat/kafka-transactions/run.py {{ programs }} {{ clients }}
 
+# Run the tests of kafka-go, kafka-python, franz-go and librdkafka on Kafka and on the gateway. Needs Maven
+[group('slow')]
+kafka-suites *suites: build
+    benches/system/compat/kafka-suites/run.py {{ programs }} {{ suites }}
+
+# Check that reconnects cause no rebalance, and that librdkafka's aborts do not block. Needs Maven
+[group('slow')]
+kafka-stalls: build
+    benches/system/compat/kafka-clients/reconnects.py {{ programs }}
+    benches/system/compat/kafka-transactions/aborts.py {{ programs }}
+
 # Compare `sequor migrate` with other migration tools, and adopt their databases. Needs Maven and micromamba
 [group('slow')]
 migration-tools: build

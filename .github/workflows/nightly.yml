@@ -28,6 +28,8 @@ jobs:
             recipes: disks --seed ${{ github.run_number }}
           - name: kafka-transactions
             recipes: kafka-transactions
+          - name: kafka-suites
+            recipes: kafka-stalls kafka-suites
           - name: deployment
             recipes: chart compose
     uses: ./.github/workflows/checks.yml

@@ -12,6 +12,7 @@ It logs in with SASL PLAIN and $PASSWORD. The user has only the ACL rules that d
 - `start.* produce` sends each number N of an input line as a record to the partition N modulo $PARTITIONS, with
   acks=all and $COMPRESSION. It prints a line of those that were not acknowledged, and is given them again.
 - `start.* consume` prints the value of each record. `java-kip848` and `librdkafka-kip848` differ in $GROUP_PROTOCOL.
+- `start.* observe` also prints each rebalance callback, for `reconnects.py`. Only Java and librdkafka have it.
 - `start.* transform` is a worker of `../kafka-transactions`.
 
 Each topic has six partitions, and each group has three members. rskafka has no groups, so one consumer reads all.

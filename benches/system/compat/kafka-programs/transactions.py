@@ -290,7 +290,8 @@ class Tool(Program):
         before_ms = 1000 * time.time()
         producer = self.begin("test-open", [0, 1])
         after_ms = 1000 * time.time()
-        expect("list", self.states(), [("test-aborted", "CompleteAbort"), ("test-committed", "CompleteCommit"),
+        # librdkafka starts a new epoch after an abort.
+        expect("list", self.states(), [("test-aborted", "Empty"), ("test-committed", "CompleteCommit"),
                                        ("test-empty", "Empty"), ("test-open", "Ongoing")])
         [described] = self.table("describe --transactional-id test-open")
         expect("the state", described["TransactionState"], "Ongoing")

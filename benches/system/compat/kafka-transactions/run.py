@@ -18,9 +18,11 @@ through a relay, and have only the ACL rules that docs/kafka.md lists. Each roun
 | `pause_worker` | before its offsets and before its commit arrive, until the other worker has taken over |
 
 Fails unless each input has exactly one result, in order, and each transaction has all its results or none, as its
-worker was told. Also fails if a fault cannot be injected, or if the workers do not recover from it.
+worker was told. Also fails if a fault cannot be injected, or if the workers do not recover from it. A worker that is
+stuck is restarted, which is a failure unless its client is one of `STUCK_ON_KAFKA`.
 
 With `--kafka`, the clients of transaction protocol v1 are expected to fail: Kafka accepts their delayed requests.
+Stuck workers are only counted there, because a healthy one may wait a minute for the transaction of a paused one.
 """
 import collections, contextlib, logging, random, sys, threading, time
 
@@ -38,6 +40,8 @@ install_confluent_kafka()
 from confluent_kafka import Consumer, Producer, TopicPartition
 
 CLIENTS = ["java", "franz-go", "librdkafka", "sarama", "kafka-python", "aiokafka", "kafkajs"]
+# These clients can block beyond their timeouts after the loss of a server, also on three nodes of Kafka.
+STUCK_ON_KAFKA = ["librdkafka", "kafka-python"]
 # The counts are coprime, so that both workers write to each partition of the results.
 INPUT_PARTITIONS = 4
 RESULT_PARTITIONS = 3
@@ -98,8 +102,9 @@ class WorkerFaults(Faults):
             faults += [(self.delay_request_briefly, kind) for kind in KINDS]
             faults += [(self.delay_aborted_batch, "Produce")]
             faults += [(self.pause_worker, kind) for kind in ("TxnOffsetCommit", "commit")]
-        if not options.kafka:
-            faults += [(self.kill_leader, "commit")] if options.quick else self.of_servers(KINDS)
+            faults += self.of_gateways(KINDS) if options.kafka else self.of_servers(KINDS)
+        elif not options.kafka:
+            faults += [(self.kill_leader, "commit")]
         if options.only:
             return [(getattr(self, name), kind) for name, kind in (each.split(":") for each in options.only)]
         return faults
@@ -187,6 +192,9 @@ def run_client(cluster, relay, name, options):
         problems = anomalies(topics.inputs, attempts(), list(topics.results()))
     except Failure as error:
         problems = [str(error)]
+    times_stuck = sum(worker.times_stuck for worker in workers)
+    if times_stuck and not options.kafka and name not in STUCK_ON_KAFKA:
+        problems.append("a worker was stuck")
     outcomes = collections.Counter(attempt.outcome for attempt in attempts())
     return {
         "result": "; ".join(problems) or "ok",
@@ -194,7 +202,7 @@ def run_client(cluster, relay, name, options):
         **{outcome: outcomes[outcome] for outcome in ("committed", "aborted", "unknown")},
         "faults": faults.injected.total(),
         "workers exited": sum(worker.exits for worker in workers),
-        "workers stuck": sum(worker.times_stuck for worker in workers),
+        "workers stuck": times_stuck,
         "codes of delayed requests": ", ".join(sorted(f"{kind} {code}" for kind, code in faults.delayed)),
         "seconds": round(time.monotonic() - start),
     }
@@ -203,7 +211,7 @@ def run_client(cluster, relay, name, options):
 def main():
     parser = argument_parser(__doc__)
     parser.add_argument("--quick", action="store_true", help="no pauses or gateway faults; by default only librdkafka")
-    parser.add_argument("--kafka", action="store_true", help="use one node of Kafka, which is never killed or paused")
+    parser.add_argument("--kafka", action="store_true", help="use three nodes of Kafka, with the faults of gateways")
     parser.add_argument("--rounds", type=int, default=1)
     parser.add_argument("--only", action="append", metavar="FAULT:REQUEST", help="such as delay_request:abort")
     parser.add_argument("--keep-logs", action="store_true", help="history.log has each fault, request and transaction")

@@ -4,10 +4,13 @@ import secrets, struct
 from .. import TIMEOUT_S, Cluster, Processes, free_addresses, require, wait_for
 from ..ports import connect
 from .install import install_kafka
-from .programs import SINGLE_NODE, start_node
+from .programs import start_node
 from .wire import frames, send, string
 
 GATEWAYS = ["gateway-1", "gateway-2"]
+KAFKA_NODES = ["kafka-1", "kafka-2", "kafka-3"]
+KAFKA_SETTINGS = """default.replication.factor=3 offsets.topic.num.partitions=3 transaction.state.log.num.partitions=3
+    group.initial.rebalance.delay.ms=0 log.cleaner.dedupe.buffer.size=2000000""".split()
 # The user that creates the topics.
 OPERATOR = "operator"
 
@@ -84,23 +87,26 @@ class Sequor(Servers, Cluster):
 
 
 class Kafka(Servers):
-    """One node of Kafka, without ACLs."""
+    """Three nodes of Kafka, without ACLs. Each has a replica of each partition."""
 
     def __init__(self, directory, relay, users=()):
         install_kafka()
-        super().__init__(directory, ["kafka"], relay, users)
+        super().__init__(directory, KAFKA_NODES, relay, users)
 
     def set_up(self):
-        internal, controller = free_addresses(2)
+        controllers = free_addresses(len(KAFKA_NODES))
+        voters = ",".join(f"{number}@{address}" for number, address in enumerate(controllers, 1))
         protocol = "SASL_PLAINTEXT" if self.passwords else "PLAINTEXT"
         users = " ".join(f'user_{user}="{password}"' for user, password in self.passwords.items())
         login = f"org.apache.kafka.common.security.plain.PlainLoginModule required {users};"
-        start_node(self, "kafka", [
-            "node.id=1", f"controller.quorum.voters=1@{controller}", "group.initial.rebalance.delay.ms=0", *SINGLE_NODE,
-            f"listeners=CLIENT://{self.addresses['kafka']},INTERNAL://{internal},CONTROLLER://{controller}",
-            f"advertised.listeners=CLIENT://{self.bootstrap},INTERNAL://{internal}",
-            f"listener.security.protocol.map=CLIENT:{protocol},INTERNAL:PLAINTEXT,CONTROLLER:PLAINTEXT",
-            "inter.broker.listener.name=INTERNAL", "sasl.enabled.mechanisms=PLAIN",
-            f"listener.name.client.plain.sasl.jaas.config={login}",
-        ])
+        for number, (name, controller) in enumerate(zip(KAFKA_NODES, controllers), 1):
+            internal, = free_addresses(1)
+            start_node(self, name, [
+                f"node.id={number}", f"controller.quorum.voters={voters}", *KAFKA_SETTINGS,
+                f"listeners=CLIENT://{self.addresses[name]},INTERNAL://{internal},CONTROLLER://{controller}",
+                f"advertised.listeners=CLIENT://{self.advertised[name]},INTERNAL://{internal}",
+                f"listener.security.protocol.map=CLIENT:{protocol},INTERNAL:PLAINTEXT,CONTROLLER:PLAINTEXT",
+                "inter.broker.listener.name=INTERNAL", "sasl.enabled.mechanisms=PLAIN",
+                f"listener.name.client.plain.sasl.jaas.config={login}",
+            ])
         wait_for("Kafka", self.is_ready)

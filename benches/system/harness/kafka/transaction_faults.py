@@ -47,8 +47,12 @@ class Faults:
         return [(fault, kind) for fault in (self.delay_request, self.lose_response) for kind in kinds]
 
     def of_servers(self, kinds):
-        faults = self.kill_leader, self.pause_leader, self.kill_gateway, self.pause_gateway
-        return [(fault, random.choice(kinds)) for fault in faults]
+        of_leaders = [(fault, random.choice(kinds)) for fault in (self.kill_leader, self.pause_leader)]
+        return of_leaders + self.of_gateways(kinds)
+
+    def of_gateways(self, kinds):
+        """Returns the faults of the servers that clients connect to. These may also be nodes of Kafka."""
+        return [(fault, random.choice(kinds)) for fault in (self.kill_gateway, self.pause_gateway)]
 
     def inject(self, faults):
         """Calls each (function, kind) in random order. The program must commit after each, and no server may exit."""

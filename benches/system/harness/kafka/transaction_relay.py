@@ -20,6 +20,7 @@ class Api(enum.IntEnum):
 
 FIRST_FLEXIBLE_VERSION = dict.fromkeys(Api, 3) | {Api.Produce: 9, Api.InitProducerId: 2}
 FIRST_VERSION_WITH_TOPIC_IDS = {Api.Produce: 13, Api.TxnOffsetCommit: 6}
+UNKNOWN_PRODUCER_ID = 59
 
 
 class Request:
@@ -63,6 +64,10 @@ class Request:
             body.length(4)
             body.read(4)  # The index of the partition.
         self.error = body.integer(2)
+
+    def has_succeeded(self):
+        # A gateway makes librdkafka start a new epoch after each abort.
+        return self.error == 0 or (self.kind == "abort" and self.error == UNKNOWN_PRODUCER_ID)
 
     def release(self):
         """Forwards the request or the response that is being held."""
@@ -195,4 +200,4 @@ class Relay:
 
     def response(self, kind):
         """Holds the next successful response to a request of this kind."""
-        return self.expect(f"a successful {kind}", lambda it: it.kind == kind and it.error == 0)
+        return self.expect(f"a successful {kind}", lambda it: it.kind == kind and it.has_succeeded())

@@ -19,7 +19,7 @@ public class Driver {
         config.put("sasl.jaas.config", login.formatted(NAME, System.getenv("PASSWORD")));
         if (arguments[0].equals("produce")) produce(config);
         else if (arguments[0].equals("transform")) transform(config);
-        else consume(config);
+        else consume(config, arguments[0].equals("observe"));
     }
 
     static void produce(Map<String, Object> config) throws InterruptedException {
@@ -45,12 +45,27 @@ public class Driver {
         return new ProducerRecord<>(NAME, Integer.parseInt(value) % PARTITIONS, null, value);
     }
 
-    static void consume(Map<String, Object> config) {
+    static void consume(Map<String, Object> config, boolean printsRebalances) {
         var protocol = System.getenv("GROUP_PROTOCOL");
         config.putAll(Map.of("group.id", NAME, "group.protocol", protocol, "auto.offset.reset", "earliest"));
         var consumer = new KafkaConsumer<>(config, new StringDeserializer(), new StringDeserializer());
-        consumer.subscribe(List.of(NAME));
+        if (printsRebalances) consumer.subscribe(List.of(NAME), new RebalancePrinter());
+        else consumer.subscribe(List.of(NAME));
         while (true) consumer.poll(Duration.ofSeconds(1)).forEach(record -> System.out.println(record.value()));
+    }
+
+    static class RebalancePrinter implements ConsumerRebalanceListener {
+        public void onPartitionsAssigned(Collection<TopicPartition> partitions) {
+            System.out.println("assigned " + partitions.size());
+        }
+
+        public void onPartitionsRevoked(Collection<TopicPartition> partitions) {
+            System.out.println("revoked " + partitions.size());
+        }
+
+        public void onPartitionsLost(Collection<TopicPartition> partitions) {
+            System.out.println("lost " + partitions.size());
+        }
     }
 
     static void transform(Map<String, Object> config) {

@@ -33,19 +33,24 @@ def produce():
         print()
 
 
-def consume():
+def consume(**callbacks):
     group = {"group.id": NAME, "auto.offset.reset": "earliest"}
     # The old release rejects this setting.
     if (protocol := os.environ["GROUP_PROTOCOL"]) != "classic":
         group["group.protocol"] = protocol
     consumer = Consumer(COMMON | group)
-    consumer.subscribe([NAME])
+    consumer.subscribe([NAME], **callbacks)
     while True:
         message = consumer.poll()
         if message.error():
             print(message.error(), file=sys.stderr)
         else:
             print(message.value().decode())
+
+
+def observe():
+    printer = lambda event: lambda _, partitions: print(event, len(partitions))
+    consume(on_assign=printer("assigned"), on_revoke=printer("revoked"), on_lost=printer("lost"))
 
 
 def transact(producer, consumer, messages):
@@ -75,7 +80,7 @@ def transact(producer, consumer, messages):
 
 def transform():
     worker = os.environ["WORKER"]
-    # With the default strategy, `send_offsets_to_transaction` can block beyond its timeout, also on Kafka.
+    # `send_offsets_to_transaction` can block beyond its timeout, also on Kafka. This strategy makes that rarer.
     producer = Producer(COMMON | {"client.id": worker, "transactional.id": worker,
                                   "metadata.recovery.strategy": "none"})
     producer.init_transactions(TIMEOUT_S)
@@ -101,4 +106,4 @@ def transform():
         messages.clear()
 
 
-{"produce": produce, "consume": consume, "transform": transform}[sys.argv[1]]()
+{"produce": produce, "consume": consume, "observe": observe, "transform": transform}[sys.argv[1]]()
