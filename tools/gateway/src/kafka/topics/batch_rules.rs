@@ -14,14 +14,12 @@ use tokio::{
 };
 
 use super::config::delete_config_if_unchanged;
-use crate::{
-    kafka::{
-        REQUEST_TIMEOUT,
-        stored::{StoredTopicConfig, TOPIC_CONFIG},
-        wire::record_batch::BatchRules,
-    },
-    server::error_response::format_error_chain,
+use crate::kafka::{
+    REQUEST_TIMEOUT,
+    stored::{StoredTopicConfig, TOPIC_CONFIG},
+    wire::record_batch::BatchRules,
 };
+use crate::server::error_response::format_error_chain;
 
 /// Delay before a failed watch starts again.
 const BACKOFF: Duration = Duration::from_secs(1);

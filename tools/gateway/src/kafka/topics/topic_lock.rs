@@ -3,13 +3,11 @@
 use kafka_protocol::ResponseError;
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::{
-    kafka::{
-        KafkaServer, REQUEST_TIMEOUT,
-        error::{KafkaError, Result},
-    },
-    server::{error_response::format_error_chain, registry::NAMESPACE},
+use crate::kafka::{
+    KafkaServer, REQUEST_TIMEOUT,
+    error::{KafkaError, Result},
 };
+use crate::server::{error_response::format_error_chain, registry::NAMESPACE};
 
 /// Runs `change` while this gateway holds the topic's lock.
 ///
