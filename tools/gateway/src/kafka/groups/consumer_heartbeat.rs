@@ -11,7 +11,7 @@ use kafka_protocol::{
 use sequor_client::protocol::TopicAccess;
 
 use super::{
-    authorize_group,
+    authorize_member,
     consumer_group::{Heartbeat, JOIN_EPOCH, Partitions, Subscription, group_by_topic_id},
     group::Group,
     membership::{new_member_id, new_member_session},
@@ -68,7 +68,8 @@ async fn apply_heartbeat(
     member_id: &str,
     client_id: &str,
 ) -> Result<(i32, Partitions)> {
-    let (id, permissions) = authorize_group(connection, &request.group_id).await?;
+    let (id, permissions) =
+        authorize_member(connection, &request.group_id, &request.member_id, request.member_epoch).await?;
     let coordinator = &connection.server.coordinator;
     if request.server_assignor.as_deref().is_some_and(|name| !ASSIGNORS.contains(&name)) {
         return Err(KafkaError::new(

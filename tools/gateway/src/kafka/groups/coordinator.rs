@@ -4,7 +4,8 @@
 //! store a change or commit an offset. The other one drops its copy, and sends its clients to the other.
 //!
 //! A gateway also stores each group that it adopts. That fences the previous coordinator, which has missed the
-//! heartbeats since then, and would remove live members after a pause.
+//! heartbeats since then, and would remove live members after a pause. Its copy must not reject a
+//! member that has joined elsewhere either, so such a request first checks the copy's revision.
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -315,6 +316,35 @@ impl Coordinator {
         Err(ResponseError::UnknownMemberId.into())
     }
 
+    /// Drops the copy of a group if it lacks a member or its generation, and another gateway has changed the group.
+    pub(super) async fn invalidate_if_behind(
+        &self,
+        id: &GroupId,
+        member_id: &str,
+        generation: i32,
+    ) -> Result<()> {
+        let is_behind = |stored: &&StoredGroup| {
+            generation > stored.group.generation()
+                || stored.group.sessions().iter().all(|(id, _)| *id != member_id)
+        };
+        let slot = self.group_slot(id);
+        let suspect = slot.cached_group.lock().await.as_ref().filter(is_behind).map(|stored| stored.revision);
+        match suspect {
+            Some(revision) if !member_id.is_empty() => self.invalidate_if_changed(id, revision).await,
+            _ => Ok(()),
+        }
+    }
+
+    /// Drops the copy of a group if it has this revision, and the stored group has another one. A reloaded group
+    /// forgets the connections of its members, so an unchanged copy stays.
+    pub(super) async fn invalidate_if_changed(&self, id: &GroupId, revision: Revision) -> Result<()> {
+        let stored = self.kv.range(RangeQuery::new(KeyRange::One(id.members_key())).keys_only()).await?;
+        if stored.page.items.first().map(|it| it.modified).unwrap_or_default() != revision {
+            self.invalidate_cached_group(id, revision).await;
+        }
+        Ok(())
+    }
+
     /// Drops the copy of a group if it has this revision, which the brokers have reported as outdated.
     pub(super) async fn invalidate_cached_group(&self, id: &GroupId, revision: Revision) {
         self.group_slot(id).cached_group.lock().await.take_if(|stored| stored.revision == revision);
@@ -365,6 +395,23 @@ mod tests {
         groups::member::test_members::{join_request, session},
         user::Users,
     };
+
+    #[tokio::test]
+    async fn a_previous_coordinator_finds_a_member_that_has_joined_at_another_one() {
+        let cluster = Cluster::start(1).await.unwrap();
+        let client = Client::connect(&cluster.client_config()).await.unwrap();
+        let gateways = Arc::new(Gateways::register(&client, "localhost:1".parse().unwrap()).await);
+        let [previous, current] = [(); 2].map(|()| Coordinator::new(client.kv(), Arc::clone(&gateways)));
+        let id = &GroupId::new("billing").unwrap();
+        let has_members = async || previous.update_group(id, |group| !group.is_empty()).await.unwrap().0;
+        assert!(!has_members().await);
+        let request = join_request("new", session(Some("pod"), None));
+        current.update_group(id, |group| group.join(&request).is_ready()).await.unwrap();
+        assert!(!has_members().await, "the copy is outdated");
+
+        previous.invalidate_if_behind(id, "new", 1).await.unwrap();
+        assert!(has_members().await);
+    }
 
     #[tokio::test]
     async fn a_rejected_join_changes_neither_contacts_nor_memory_and_a_new_coordinator_counts_the_group() {

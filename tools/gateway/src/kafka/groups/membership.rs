@@ -15,7 +15,7 @@ use kafka_protocol::{
 use tokio::time::Instant;
 
 use super::{
-    authorize_group,
+    authorize_member,
     consumer_group::Subscription,
     consumer_heartbeat::resolve_subscription,
     group::Group,
@@ -123,7 +123,8 @@ pub(in crate::kafka) async fn join(
     };
 
     let joined = async {
-        let (id, permissions) = authorize_group(connection, &request.group_id).await?;
+        let (id, permissions) =
+            authorize_member(connection, &request.group_id, &request.member_id, -1).await?;
         if !SESSION_TIMEOUTS_MS.contains(&request.session_timeout_ms) {
             return Err(ResponseError::InvalidSessionTimeout.into());
         }
@@ -185,7 +186,8 @@ pub(in crate::kafka) async fn sync(connection: &Connection, request: SyncGroupRe
     let assignments =
         request.assignments.iter().map(|it| (it.member_id.to_string(), it.assignment.clone())).collect();
     let assignment = async {
-        let (id, _) = authorize_group(connection, &request.group_id).await?;
+        let (id, _) =
+            authorize_member(connection, &request.group_id, member_id, request.generation_id).await?;
         let coordinator = &connection.server.coordinator;
         coordinator
             .poll_group_until_ready(&id, connection, |group| {
@@ -209,7 +211,8 @@ pub(in crate::kafka) async fn heartbeat(
     let instance_id = request.group_instance_id.as_deref();
     let caller = Caller { member_id, instance_id, generation: request.generation_id };
     let handled = async {
-        let (id, permissions) = authorize_group(connection, &request.group_id).await?;
+        let (id, permissions) =
+            authorize_member(connection, &request.group_id, member_id, request.generation_id).await?;
         let coordinator = &connection.server.coordinator;
         // If the coordinator computes the assignments, it also has to notice new partitions.
         let now = Instant::now();
@@ -237,7 +240,7 @@ pub(in crate::kafka) async fn leave(
     version: i16,
 ) -> LeaveGroupResponse {
     let remove = async |member_id: &str, instance_id: Option<&str>| -> Result<Result<()>> {
-        let (id, _) = authorize_group(connection, &request.group_id).await?;
+        let (id, _) = authorize_member(connection, &request.group_id, member_id, -1).await?;
         let coordinator = &connection.server.coordinator;
         let (left, _) = coordinator
             .update_group(&id, |group| group.leave(member_id, instance_id, Instant::now()))

@@ -50,3 +50,16 @@ async fn authorize_group(connection: &Connection, name: &str) -> Result<(GroupId
     permissions.require(&id.required_acl_rule()).map_err(KafkaError::into_coordinator_error)?;
     Ok((id, permissions))
 }
+
+/// Like [`authorize_group`], for a member's request. No outdated copy of the group then rejects that member.
+async fn authorize_member(
+    connection: &Connection,
+    name: &str,
+    member_id: &str,
+    generation: i32,
+) -> Result<(GroupId, Permissions)> {
+    let (id, permissions) = authorize_group(connection, name).await?;
+    let checked = connection.server.coordinator.invalidate_if_behind(&id, member_id, generation).await;
+    checked.map_err(KafkaError::into_coordinator_error)?;
+    Ok((id, permissions))
+}

@@ -23,8 +23,9 @@ use sequor_client::{
 use tokio::time::Instant;
 
 use super::{
-    authorize_group, coordinator::group_unchanged_compare, expiry::fetch_refresh_op, group::Group,
-    group_id::GroupId, member::Caller, offset_store, pending_offsets::fetch_pending_transactions,
+    authorize_group, authorize_member, coordinator::group_unchanged_compare, expiry::fetch_refresh_op,
+    group::Group, group_id::GroupId, member::Caller, offset_store,
+    pending_offsets::fetch_pending_transactions,
 };
 use crate::kafka::{
     concurrency::map_concurrently,
@@ -95,7 +96,13 @@ async fn commit_allowed_offsets(
 ) -> Result<Vec<Result<()>>> {
     let user = &connection.user;
     let coordinator = &connection.server.coordinator;
-    let (id, permissions) = authorize_group(connection, &request.group_id).await?;
+    let (id, permissions) = authorize_member(
+        connection,
+        &request.group_id,
+        &request.member_id,
+        request.generation_id_or_member_epoch,
+    )
+    .await?;
     let member_id = request.member_id.as_str();
     let instance_id = request.group_instance_id.as_deref();
     let caller = Caller { member_id, instance_id, generation: request.generation_id_or_member_epoch };

@@ -13,7 +13,7 @@ use sequor_client::{
 use tokio::time::Instant;
 
 use super::{
-    authorize_group,
+    authorize_member,
     coordinator::group_unchanged_compare,
     group::Group,
     linked_member::LinkedMember,
@@ -87,7 +87,8 @@ async fn store_allowed_offsets(
     let coordinator = &connection.server.coordinator;
     let id = TransactionalId::new(&request.transactional_id)?;
     let producer = ProducerEpoch::new(request.producer_id, request.producer_epoch);
-    let (group_id, permissions) = authorize_group(connection, &request.group_id).await?;
+    let (group_id, permissions) =
+        authorize_member(connection, &request.group_id, &request.member_id, request.generation_id).await?;
     let member_id = request.member_id.as_str();
     let instance_id = request.group_instance_id.as_deref();
     let caller = Caller { member_id, instance_id, generation: request.generation_id };
@@ -145,10 +146,8 @@ async fn store_allowed_offsets(
         if stored.try_store(kv, writes).await? {
             return Ok(results);
         }
-        // Usually the transaction has changed. A reloaded group would forget the connections of its members.
-        if kv.get(group_id.members_key()).await?.map(|it| it.modified).unwrap_or_default() != group_revision {
-            coordinator.invalidate_cached_group(&group_id, group_revision).await;
-        }
+        // Usually the transaction has changed, and not the group.
+        coordinator.invalidate_if_changed(&group_id, group_revision).await?;
     }
     Err(contention_error())
 }
