@@ -45,6 +45,8 @@ impl StagingPermit {
         for _ in 0..ATTEMPTS_MAX {
             let (mut stored, added) = AddedPartitions::load_with_state(connection, &id, producer).await?;
             if !batches.iter().all(|batch| added.admits(*batch)) {
+                // A new epoch may have deleted the partitions after the state was read. The producer is then fenced.
+                StoredState::load_for_producer(connection, &id, producer).await?;
                 let text = "the open transaction has not added the partition of this batch";
                 return Err(KafkaError::new(ResponseError::InvalidTxnState, text));
             }
