@@ -100,10 +100,10 @@ fn checker_finds_every_injected_bug() {
     // The search starts at the seed that last found the bug.
     for (bug, workload, first_seed, expected) in [
         (Bug::InitWithoutReceipt, Writers, 1, "FENCED"),
-        (Bug::AddPartitionsWithoutReceipt, Writers, 22, "LATE BATCH"),
+        (Bug::AddPartitionsWithoutReceipt, Writers, 25, "LATE BATCH"),
         (Bug::EndTxnWithoutReceipt, Writers, 0, "UNEXPECTED ERROR"),
-        (Bug::OffsetCommitWithoutReceipt, Writers, 3, "WRONG OFFSET"),
-        (Bug::BatchWithoutReceipt, Writers, 15, "NOT ATOMIC"),
+        (Bug::OffsetCommitWithoutReceipt, Writers, 6, "WRONG OFFSET"),
+        (Bug::BatchWithoutReceipt, Writers, 16, "NOT ATOMIC"),
         (Bug::BatchWithoutPartition, Writers, 0, "LATE BATCH"),
         (Bug::PendingOffsetRewinds, Writers, 0, "WRONG OFFSET"),
         (Bug::BarrierIgnoresTransactions, Writers, 0, "INCOMPLETE RESTORE"),
